@@ -19,6 +19,7 @@ from brokers.adapters.policy_matching import build_exact_pattern, build_overridi
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect, side_effect
 from brokers.domain.types import Capability, DeliveryGate, Queue, QueueKey
+from brokers.features.celery_tasks.messages import is_native_delay_queue
 from brokers.framework.operations.base import WRITES_CLUSTER, Plan, PreconditionFailed, QueueOperation, Report
 from brokers.framework.operations.bulk import (
     MAX_BULK_QUEUES,
@@ -444,7 +445,7 @@ class SetDueHeader(QueueOperation[DueHeaderParameters, DueHeaderResult]):
         risks = policy_risks(cluster, [], policy) if is_deleted else policy_risks(cluster, [policy])
         return Plan(
             (*_due_header_lines(queue, params.due_header), *_policy_change_lines(change)),
-            tuple(_release_warnings(queue)),
+            (*_release_warnings(queue), *_celery_warnings(cluster, queue, params.due_header)),
             {"action": change.action, "policy": str(replace(policy, queues=0, exchanges=0))},
             params,
             effects=[Effect(change.action, "policy", policy.vhost, policy.name), *risks],
@@ -569,4 +570,20 @@ def _release_warnings(queue: Queue) -> Iterator[str]:
             "%(count)s scheduled messages become ready at once. Celery workers still wait for each ETA, but "
             "other consumers process them early.",
             queue.scheduled,
+        )
+
+
+def _celery_warnings(cluster: Cluster, queue: Queue, header: str | None) -> Iterator[str]:
+    if header != CELERY_DUE_HEADER:
+        return
+    yield _(
+        "Only the workers know the revocations from before this change. Revoke those tasks again afterward."
+    )
+    if queue.type != "quorum":
+        return
+    names = (other.name for other in cluster.status().queues if other.vhost == queue.vhost)
+    if any(map(is_native_delay_queue, names)):
+        yield _(
+            "Celery's native delayed delivery holds tasks in the celery_delayed_N queues, so this queue does not "
+            "see them until they are due. To turn that off, route the tasks through a direct exchange."
         )

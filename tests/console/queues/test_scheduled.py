@@ -120,3 +120,17 @@ def test_the_page_offers_the_due_header_only_where_it_helps(
     assert "due header: eta" in show("tasks")
     assert "due-header-offer" not in show("grouped")
     assert "The due header has no effect." in show("grouped")
+
+
+@pytest.mark.parametrize(
+    ("queue_type", "delay_vhost", "is_bypassed"),
+    [("quorum", "/", True), ("classic", "/", False), ("quorum", "other", False)],
+)
+def test_the_plan_warns_of_tasks_that_the_queue_cannot_know(
+    row: Cluster, fake: FakeCluster, queue_type: str, delay_vhost: str, is_bypassed: bool
+) -> None:
+    fake.put(queue("tasks", type=queue_type), replace(queue("celery_delayed_0"), vhost=delay_vhost))
+    warnings = " ".join(plan(row, "set-due-header", **TASKS).warnings)
+    assert "Revoke those tasks again" in warnings
+    assert ("native delayed delivery" in warnings) == is_bypassed
+    assert not plan(row, "set-due-header", **TASKS, header="due").warnings
