@@ -37,6 +37,7 @@ from brokers.embedded.engine.control.statistics import Series as Series
 from brokers.embedded.engine.control.statistics import Unit as Unit
 from brokers.embedded.engine.control.statistics import Worst as Worst
 from brokers.embedded.engine.control.statistics import list_statistics as list_statistics
+from brokers.embedded.engine.core.messages.revocations import CELERY_DUE_HEADER
 from brokers.embedded.engine.core.metadata.authorization import DEFAULT_EXCHANGE_NAME as DEFAULT_EXCHANGE_NAME
 from brokers.embedded.engine.core.metadata.parameters import INTERNAL_PURPOSE as INTERNAL_PURPOSE
 from brokers.embedded.engine.core.metadata.policies import MAX_BYTES as MAX_BYTES
@@ -231,6 +232,11 @@ class Queue(rows.Queue):
     def needs_due_header(self) -> bool:
         """True if workers hold scheduled Celery tasks that the queue could hold instead."""
         return self.evidence.has_early_tasks and self.due_header is None and self.group_header is None
+
+    @property
+    def needs_worker_restart(self) -> bool:
+        """True if workers still hold scheduled Celery tasks that they received before the due header was set."""
+        return self.evidence.has_early_tasks and self.due_header == CELERY_DUE_HEADER and bool(self.unacked)
 
     @property
     def ignores_due_header(self) -> bool:

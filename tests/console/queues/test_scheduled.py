@@ -134,3 +134,21 @@ def test_the_plan_warns_of_tasks_that_the_queue_cannot_know(
     assert "Revoke those tasks again" in warnings
     assert ("native delayed delivery" in warnings) == is_bypassed
     assert not plan(row, "set-due-header", **TASKS, header="due").warnings
+
+
+@pytest.mark.parametrize(
+    ("header", "has_early_tasks", "expected"),
+    [("eta", True, True), ("eta", False, False), ("due", True, False)],
+)
+def test_the_page_asks_for_a_restart_while_workers_still_hold_tasks(
+    row: Cluster,
+    fake: FakeCluster,
+    login_as: Callable[[str], Client],
+    header: str,
+    has_early_tasks: bool,
+    expected: bool,
+) -> None:
+    evidence = Evidence(has_early_tasks=has_early_tasks)
+    fake.put(queue("tasks", messages=30, unacked=30, due_header=header, evidence=evidence))
+    page = login_as("operator").get(reverse("queue", args=("local", "/", "tasks"))).text
+    assert ("Restart your workers once." in page) == expected
