@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 import pytest
 
 from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.features.celery_tasks.listing import TaskFilter, TaskList
+from brokers.features.celery_tasks.reader import TaskReader
+from brokers.features.messages.merge import Progress
 from tests.peers.ledger_celery_app import create_app
 from tests.peers.operation_runner import Trial
 from tests.peers.task_fixtures import (
@@ -59,6 +63,11 @@ def test_held_tasks_are_revoked_without_a_worker_or_run_early(
 
     assert trial.run("revoke-tasks", vhost=VHOST, name="celery", ids=["revoked"])["revoked"] == 1
     assert describe("revoked") == [("revoked", "canceled")]
+    scan = TaskList(
+        TaskReader(trial.row, VHOST, trial.adapter.status().queues), TaskFilter(state="revoked"), 10
+    )
+    scan.advance(Progress(), deadline=math.inf)
+    assert [task.reason for task in scan.read_page()] == ["canceled"]
 
     with run_worker(tmp_path, LEDGER_WORKER, TASKS_URL=broker_url(trial)):
         follow_until(lambda: load_calls(trial, "revoked")[0].last.outcome)

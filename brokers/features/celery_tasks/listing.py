@@ -29,7 +29,7 @@ from brokers.adapters.interfaces.messages import TASK_FAILURE_HEADER, Message, M
 from brokers.domain.console_queues import FAILED_TASK_QUEUE_PREFIX, TASK_OUTCOME_STREAM
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import QueueKey
-from brokers.features.celery_tasks.messages import Place, find_by_task_id, is_native_delay_queue
+from brokers.features.celery_tasks.messages import Place, find_by_task_id, is_canceled, is_native_delay_queue
 from brokers.features.celery_tasks.outcomes import MAX_OUTCOME_BYTES, Outcome, decode_outcome
 from brokers.features.celery_tasks.reader import TaskReader, mask_outcome, select_attempts
 from brokers.features.celery_tasks.tasks import (
@@ -53,7 +53,7 @@ FAILED_STATES: Final = ("failed", "lost")
 CRITERIA: Final = frozenset({"search", "ids", "since", "until"})
 """The fields of ``MessageSelection`` that a list of tasks supports."""
 BACKLOG_PAGE_SIZE: Final = 500
-"""The messages that are read at a time in a longer search for retries, which the broker cannot filter."""
+"""The page size of a longer search for retries or canceled tasks, which the broker cannot filter."""
 MAX_BATCH_SOURCES: Final = 256
 """The sources whose candidates share their lookups in all task queues."""
 MAX_CACHED_TASKS: Final = 20_000
@@ -185,6 +185,8 @@ class Kind(StrEnum):
     """The copies whose originals the history has lost. They are old, so the other sources mostly fill the page."""
     UNMATCHED = "6"
     """The outcomes without a message."""
+    CANCELED = "7"
+    """The queued messages, among which are the revoked tasks that no worker has discarded yet."""
 
 
 class _Source(NamedTuple):
@@ -252,14 +254,17 @@ class TaskList(MergedScan[Entry]):
                 yield from (
                     _Source(Kind.MESSAGES, name, replace(messages, outcomes=broker_states)) for name in queues
                 )
+            if state == "revoked" and reader.has_index:
+                queued = self._require_eta(replace(messages, history=False, outcomes=("ready", "unacked")))
+                yield from (_Source(Kind.CANCELED, name, queued) for name in queues)
             return
         if state == "running" and reader.has_index and not wanted.is_search:
             yield from self._choose_running_sources(queues, messages)
             return
         if state in QUEUED_STATES and reader.has_index:
             messages = replace(messages, history=False)
-        if state == "scheduled" and not reader.mask:  # The broker can skip the messages without an ETA.
-            messages = _add_terms(messages, {"eta": "*-*"})
+        if state == "scheduled":
+            messages = self._require_eta(messages)
         yield from (_Source(Kind.MESSAGES, name, messages) for name in queues)
         can_be_unmatched = state in (None, "unknown", *ENDED_STATES) and not wanted.queue
         # A search of the stored outcomes could reveal their masked texts.
@@ -270,6 +275,10 @@ class TaskList(MergedScan[Entry]):
             and not (reader.mask and wanted.is_search)
         ):
             yield _Source(Kind.UNMATCHED, TASK_OUTCOME_STREAM, self._select_outcomes(""))
+
+    def _require_eta(self, messages: MessageSelection) -> MessageSelection:
+        """Let the broker skip the messages without an ETA, unless masking could hide that header."""
+        return messages if self._reader.mask else _add_terms(messages, {"eta": "*-*"})
 
     def _choose_running_sources(self, queues: Sequence[str], messages: MessageSelection) -> Iterator[_Source]:
         if (read_until := self._reader.observation.read_until) is None:
@@ -309,7 +318,8 @@ class TaskList(MergedScan[Entry]):
         if self.cutoff is not None:  # A source without matches would otherwise be searched to its start.
             since = (self.cutoff.at_ms - 1) / 1000
             selection = replace(selection, since=max(since, selection.since or 0))
-        if self._filter.state == "retrying" and resume_at is not None:
+        is_sparse = self._filter.state == "retrying" or source.kind is Kind.CANCELED
+        if is_sparse and resume_at is not None:
             count = BACKLOG_PAGE_SIZE
         page = self._read(source, selection, count, resume_at)
         # The name is in a header, so a body that cannot be searched hides no match.
@@ -378,9 +388,9 @@ class TaskList(MergedScan[Entry]):
         self._find_tasks(
             [
                 Place(queue, hit.position)
-                for (_kind, queue), rows in candidates.items()
+                for (kind, queue), rows in candidates.items()
                 for hit, row in rows.items()
-                if queue != TASK_OUTCOME_STREAM and self._may_match(row)
+                if queue != TASK_OUTCOME_STREAM and self._may_match(Kind(kind), row)
             ]
         )
         return {
@@ -395,7 +405,7 @@ class TaskList(MergedScan[Entry]):
             places = {
                 hit: Place(source.queue, hit.position)
                 for hit, row in messages.items()
-                if self._may_match(row)
+                if self._may_match(source.kind, row)
             }
             tasks = self._find_tasks(list(places.values()))
             entries = {
@@ -405,8 +415,10 @@ class TaskList(MergedScan[Entry]):
             }
         return {hit: entry for hit, entry in entries.items() if self._filter.matches(entry)}
 
-    def _may_match(self, row: Message) -> bool:
+    def _may_match(self, kind: Kind, row: Message) -> bool:
         """Return False if the headers rule out the state. That saves reading the tasks of a whole backlog."""
+        if kind is Kind.CANCELED and not row.get("masked", False):
+            return is_canceled(row)
         return (
             self._filter.state != "retrying" or row.get("masked", False) or row["headers"].get("retries") != 0
         )
@@ -451,6 +463,8 @@ class TaskList(MergedScan[Entry]):
             return Kind.STAND_INS, last.copy.place
         if Kind.OUTCOMES in self._kinds and last.outcome is not None and last.reason != "by_broker":
             return Kind.OUTCOMES, last.message.place
+        if Kind.CANCELED in self._kinds and last.reason == "canceled":
+            return Kind.CANCELED, last.message.place
         # A running task has a worker exactly if it has an open run.
         is_held = Kind.OPEN_RUNS in self._kinds and bool(last.worker)
         return Kind.OPEN_RUNS if is_held else Kind.MESSAGES, last.message.place

@@ -123,8 +123,7 @@ class TaskMessage:
 
     @property
     def is_canceled(self) -> bool:
-        """True if its queue has revoked the task, and no worker has discarded it yet."""
-        return self.row.get("is_revoked", False)
+        return is_canceled(self.row)
 
     def is_due_after(self, at: float) -> bool:
         """Return whether the task may not run yet at the Unix time ``at``."""
@@ -225,6 +224,11 @@ def find_by_task_id(
 
 def parse_messages(queue: str, rows: Iterable[Message]) -> Iterator[TaskMessage]:
     return (message for row in rows if (message := TaskMessage.parse(queue, row)) is not None)
+
+
+def is_canceled(row: Message) -> bool:
+    """Return whether a queue has revoked the task, and no worker has discarded it yet."""
+    return row.get("is_revoked", False)
 
 
 def is_native_delay_queue(name: str) -> bool:

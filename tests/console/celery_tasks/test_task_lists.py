@@ -201,6 +201,16 @@ def ids_of(entries: list[Entry]) -> list[str]:
     )
 
 
+def test_the_revoked_tasks_include_those_that_no_worker_has_discarded(tasks: Tasks) -> None:
+    eta = "2999-01-01T00:00:00+00:00"
+    tasks.run("discarded", "revoked", eta=eta)
+    tasks.send("canceled", outcome="ready", eta=eta)["is_revoked"] = True
+    tasks.send("delivered", outcome="unacked", eta=eta)["is_revoked"] = True
+    for number in range(20):
+        tasks.send(f"kept{number}", outcome="ready", eta=eta)
+    assert ids_of(list_all(tasks, TaskFilter(state="revoked"))) == ["canceled", "delivered", "discarded"]
+
+
 def test_a_filter_lists_exactly_the_tasks_that_the_whole_list_shows_for_it(tasks: Tasks) -> None:
     generator = random.Random(1)
     task_ids = [f"t{number:03}" for number in range(120)]
