@@ -116,6 +116,8 @@ class Diagnosis:
     """The current consumers, or else the last ones. A name is empty if the broker has not recorded it."""
     consumers_left_at: float | None = None
     needs_due_header: bool = False
+    due_rate: float | None = None
+    """Messages per second that become due. With a due header, these add to the backlog, not the published ones."""
 
 
 def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: History, at: float) -> Diagnosis:
@@ -163,7 +165,8 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
         dead_letter_queues=tuple(map(escape_for_storage, targets)),
         ready=queue.ready,
         consumers=queue.consumers,
-        publish_rate=inflow,
+        publish_rate=queue.publish_rate,
+        due_rate=queue.due_rate,
         consume_rate=outflow,
         earlier_publish_rate=history.earlier_publish_rate if cause == "publish_rise" else None,
         redeliver_rate=queue.redeliver_rate or None,
@@ -194,6 +197,8 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
         return diagnosis
     if (growth := inflow - outflow) < 0:
         return replace(diagnosis, estimated_drain_s=queue.estimate_drain_s(-growth))
+    if _may_be_due_burst(queue, growth):
+        return diagnosis
     if cause in ("too_few_consumers", "publish_rise") and outflow and not diagnosis.is_single_active:
         extra = max(1, math.ceil(round(len(active) * growth / outflow, 1)))
         diagnosis = replace(diagnosis, estimated_extra_consumers=extra)
@@ -202,6 +207,14 @@ def diagnose(queue: Queue, consumers: Sequence[Consumer] | None, history: Histor
         full_s = queue.ready * (1 / limit_ratio - 1) / growth
         return replace(diagnosis, estimated_full_s=full_s if full_s < MAX_WAIT_S else None)
     return diagnosis
+
+
+def _may_be_due_burst(queue: Queue, growth: float) -> bool:
+    """Return whether the growth may come from messages that became due at once, so that it predicts nothing.
+
+    A rate includes such a burst for ``RATE_WINDOW_S``. Lasting growth soon leaves a backlog of several windows.
+    """
+    return queue.due_rate is not None and (queue.ready or 0) < 2 * RATE_WINDOW_S * growth
 
 
 def _find_blocking_cause(
@@ -307,7 +320,13 @@ def _find_shortage(queue: Queue, active: Sequence[Consumer], earlier_rate: float
         return "unknown"
     if not queue.ack_rate and not any(consumer.no_ack or consumer.processing_time for consumer in active):
         return "unknown"  # It is too early to tell slow consumers from stuck ones.
-    if earlier_rate is not None and earlier_rate <= outflow < inflow and inflow >= RISE_FACTOR * earlier_rate:
+    # Messages that become due may have been published long ago.
+    arrivals = min(inflow, queue.publish_rate or 0.0)
+    if (
+        earlier_rate is not None
+        and earlier_rate <= outflow < arrivals
+        and arrivals >= RISE_FACTOR * earlier_rate
+    ):
         return "publish_rise"
     limits = [0 if consumer.no_ack else consumer.prefetch for consumer in active]
     if outflow and all(0 < limit <= MAX_LOW_PREFETCH for limit in limits):

@@ -151,6 +151,7 @@ _EVIDENCE: Final[tuple[tuple[str, str, Callable[[Any], str]], ...]] = (
     ("ready", _("Ready"), number),
     ("publish_rate", _("Publish rate"), _per_second),
     ("earlier_publish_rate", _("Publish rate before the backlog"), _per_second),
+    ("due_rate", _("Becoming due"), _per_second),
     ("consume_rate", _("Consume rate"), _per_second),
     ("redeliver_rate", _("Redelivery rate"), _per_second),
     ("rate_limit", _("Rate limit"), lambda limit: f"{rate_limit(limit)}/s"),

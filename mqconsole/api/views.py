@@ -190,6 +190,9 @@ class DiagnosisDetail(ResponseSchema):
     ready: int | None
     consumers: int | None
     publish_rate: float | None
+    due_rate: float | None = Field(
+        default=None, description="Messages per second that become due, if the queue has a due header."
+    )
     consume_rate: float | None
     earlier_publish_rate: float | None = Field(description="The publish rate before the backlog.")
     redeliver_rate: float | None

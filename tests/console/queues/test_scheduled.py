@@ -12,12 +12,16 @@ from django.urls import reverse
 
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.embedded.engine.control.rows import Evidence, QueueDeclaration
+from brokers.features.queues.views.lag import growth_rate
+from brokers.framework.live.history import RecentSamples, Sample
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.operations.base import Plan
 from brokers.framework.operations.parameters import parse_parameters
 from brokers.models import Cluster
 from monitoring.diagnosis.causes import History, diagnose
+from monitoring.diagnosis.report import Report
 from monitoring.timeseries.live import queue_values
+from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.plans import refusal_of
 
@@ -50,7 +54,40 @@ def test_due_messages_without_consumers_are_a_backlog() -> None:
     diagnosis = diagnose(waiting, [], History(), 0)
     assert waiting.lag == 120
     assert diagnosis.cause == "no_consumers"
-    assert diagnosis.publish_rate == 0
+    assert diagnosis.publish_rate == 50
+    assert diagnosis.due_rate == 0
+
+
+def test_a_burst_of_due_messages_is_not_extrapolated() -> None:
+    rates = {
+        "publish_rate": 0.0,
+        "due_rate": 720.0,
+        "ack_rate": 5.0,
+        "deliver_rate": 5.0,
+        "redeliver_rate": 0.0,
+    }
+    burst = queue(
+        "tasks", messages=3580, ready=3576, unacked=4, consumers=1, due_header="eta", oldest_age=4.0, **rates
+    )
+    workers = [replace(consumer(connection(1), "tasks", "worker"), prefetch=4)]
+    history = History(earlier_publish_rate=0.0)
+    diagnosis = diagnose(burst, workers, history, 0)
+    evidence = dict(Report(diagnosis).evidence)
+    assert diagnosis.cause == "too_few_consumers"
+    assert diagnosis.estimated_extra_consumers is None
+    assert evidence["Publish rate"] == "0/s"
+    assert evidence["Becoming due"] == "720/s"
+    lasting = replace(burst, messages=20_004, ready=20_000, oldest_age=28.0)
+    assert diagnose(lasting, workers, history, 0).estimated_extra_consumers == 143
+
+
+def test_the_trend_starts_after_a_burst_that_has_ended() -> None:
+    history = RecentSamples()
+    for at, ready in ((0.0, 0), (40.0, 3600), (50.0, 3300)):
+        history.add(Sample(at, ready, 0, 0, 0))
+    draining = queue("tasks", messages=3000, due_header="eta", due_rate=0.0, ack_rate=30.0)
+    assert growth_rate(draining, history, 60.0) == -30
+    assert growth_rate(replace(draining, due_rate=130.0), history, 60.0) == 100
 
 
 def test_plans_name_the_scheduled_messages(row: Cluster, fake: FakeCluster) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy as _
 
 from brokers.adapters.listing import search_matcher
 from brokers.domain.types import Queue, QueueKey, Replica
-from brokers.framework.live.history import RecentSamples
+from brokers.framework.live.history import RecentSamples, Sample
 from brokers.framework.live.page import Context, Page, Part, Rows
 from brokers.framework.live.state import State
 from brokers.framework.live.table import Column, Table, paginate
@@ -192,7 +192,18 @@ def growth_rate(queue: Queue, history: RecentSamples | None, now: float) -> floa
         return queue.inflow_rate - queue.ack_rate
     # A sample is valid until the next one, so an older sample gives the depth at the start of the window.
     seconds = min(TREND_WINDOW_S, now - baseline.at)
-    return (queue.depth - baseline.ready - baseline.unacked) / seconds
+    growth = (queue.depth - baseline.ready - baseline.unacked) / seconds
+    if growth > 0 and (peak := _find_ended_burst(queue, history or (), now)) is not None:
+        return min(0.0, (queue.depth - peak.ready - peak.unacked) / (now - peak.at))
+    return growth
+
+
+def _find_ended_burst(queue: Queue, history: Iterable[Sample], now: float) -> Sample | None:
+    """Return the recent peak of a backlog of messages that became due, if they no longer add to it."""
+    if queue.due_rate is None or queue.due_rate > (queue.ack_rate or 0):
+        return None
+    recent = (sample for sample in history if sample.has_depth and now - TREND_WINDOW_S < sample.at < now)
+    return max(recent, key=lambda sample: sample.ready + sample.unacked, default=None)
 
 
 def lagging_replicas(state: State) -> list[LaggingReplica]:
