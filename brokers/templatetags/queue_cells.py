@@ -44,6 +44,12 @@ def _text(text: object) -> SafeString:
     return format_html("<td>{}</td>", text)
 
 
+def _ready_with_scheduled(queue: Queue) -> SafeString:
+    label = _("%s scheduled") % abbreviate(queue.scheduled)
+    text = format_html('<span class="tag">{}</span> {}', label, abbreviate(queue.ready))
+    return _numeric(text, not queue.ready)
+
+
 def _queue_type(queue: Queue) -> SafeString:
     labels = [_("stream")] if queue.type == "stream" else []
     labels += [
@@ -128,6 +134,8 @@ def queue_cells(slug: str, row: Any, columns: Sequence[str]) -> SafeString:
             cells.append(_numeric(age(row.lag), not row.lag))
         elif name == "dead_letters":
             cells.append(_dead_letters(slug, row.dead_letters))
+        elif name == "ready" and row.queue.scheduled and "scheduled" not in columns:
+            cells.append(_ready_with_scheduled(row.queue))
         else:
             cells.append(_CELLS[name](row.queue))
     return format_html_join("", "{}", ((cell,) for cell in cells)) if cells else mark_safe("")

@@ -189,3 +189,12 @@ def test_the_page_asks_for_a_restart_while_workers_still_hold_tasks(
     fake.put(queue("tasks", messages=30, unacked=30, due_header=header, evidence=evidence))
     page = login_as("operator").get(reverse("queue", args=("local", "/", "tasks"))).text
     assert ("Restart your workers once." in page) == expected
+
+
+def test_the_list_and_the_chart_account_for_scheduled_messages(
+    row: Cluster, fake: FakeCluster, login_as: Callable[[str], Client]
+) -> None:
+    fake.put(HOLDING)
+    client = login_as("operator")
+    assert "900 scheduled" in client.get(reverse("queues", args=("local",))).text
+    assert "Ready and unacked messages" in client.get(reverse("queue", args=("local", "/", "tasks"))).text

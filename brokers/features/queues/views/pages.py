@@ -411,6 +411,10 @@ class QueuePage(BaseQueuePage):
             marks=feed.annotations(),
         )
         depth = charts.RETAINED_CURVES if queue and queue.type == "stream" else charts.DEPTH_CURVES
+        # Scheduled messages have their own charts. On this scale, they would hide a backlog.
+        depth_title = (
+            _("Ready and unacked messages") if queue and queue.due_header else _("Messages in the queue")
+        )
         if shared["has_data_loss"]:
             result = self.query_cluster(
                 ("damage-of", self.key), lambda: self.cluster.adapter().node_control().queue_damage(self.key)
@@ -420,7 +424,7 @@ class QueuePage(BaseQueuePage):
             **shared,
             "replicas": queue.replicas if queue else (),
             "rates": partial(build_chart, _("Messages per second"), "/s", charts.RATE_CURVES),
-            "depth": partial(build_chart, _("Messages in the queue"), "", depth),
+            "depth": partial(build_chart, depth_title, "", depth),
             "timeline": feed.timeline,
             "task_summary": summarize_queue_tasks(state, self.key),
             "nodes": state.nodes,
