@@ -25,6 +25,8 @@ IDENTITY_BYTES: Final = 1024
 MAX_CLOCK_SKEW_S: Final = 1.0
 """The difference that is allowed between the clocks of two queues' leaders."""
 REPUBLISH_HEADERS: Final = ("x-redriven-from", "x-replayed-from")
+REVOKED_EXPIRY_TIME: Final = "2000-01-01T00:00:00+00:00"
+"""The ``expires`` with which a queue delivers a revoked task. A moved or restored copy is stored with it."""
 _IDENTITY_HEADERS: Final = (
     "task",
     "id",
@@ -138,6 +140,8 @@ class TaskMessage:
 
         A queue revokes a task that it has held by delivering it with a past expiry time.
         """
+        if _is_marked_revoked(self.row):
+            return False
         if self.task.eta is None:
             return True
         expires = self.task.expires
@@ -228,7 +232,13 @@ def parse_messages(queue: str, rows: Iterable[Message]) -> Iterator[TaskMessage]
 
 def is_canceled(row: Message) -> bool:
     """Return whether a queue has revoked the task, and no worker has discarded it yet."""
-    return row.get("is_revoked", False)
+    if row.get("is_revoked", False):
+        return True
+    return _is_marked_revoked(row) and outcome_of(row)[0] in UNSETTLED_STATES
+
+
+def _is_marked_revoked(row: Message) -> bool:
+    return row["headers"].get("expires") == REVOKED_EXPIRY_TIME
 
 
 def is_native_delay_queue(name: str) -> bool:

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from brokers.adapters.interfaces.messages import Message
+from brokers.embedded.engine.core.messages.revocations import _EXPIRY_TIME
 from brokers.features.celery_tasks import events, runs
 from brokers.features.celery_tasks.events import decode_events
 from brokers.features.celery_tasks.outcomes import MAX_OUTCOME_BYTES, Outcome, decode_outcome, encode_outcome
@@ -77,9 +78,20 @@ def test_the_queue_decides_whether_a_held_task_is_scheduled() -> None:
     assert scenario.describe() == ["revoked canceled"]
 
 
+def test_a_moved_copy_of_a_canceled_task_is_canceled() -> None:
+    scenario = Scenario()
+    scenario.publish("a", eta=FUTURE, expires=_EXPIRY_TIME)
+    assert scenario.describe() == ["revoked canceled"]
+
+
 @pytest.mark.parametrize(
     ("expires", "expected"),
-    [(None, "revoked"), (FUTURE, "revoked"), ("2020-01-01T00:00:00+00:00", "expired")],
+    [
+        (None, "revoked"),
+        (FUTURE, "revoked"),
+        (_EXPIRY_TIME, "revoked"),
+        ("2020-01-01T00:00:00+00:00", "expired"),
+    ],
 )
 def test_a_task_that_its_queue_has_canceled_has_not_expired(expires: str | None, expected: str) -> None:
     scenario = Scenario()
