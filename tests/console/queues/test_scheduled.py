@@ -7,8 +7,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 import pytest
+from django.http import QueryDict
 from django.test import Client
 from django.urls import reverse
+from django.utils import timezone
 
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.embedded.engine.control.rows import Evidence, QueueDeclaration
@@ -16,7 +18,9 @@ from brokers.features.queues.views.lag import growth_rate
 from brokers.framework.live.history import RecentSamples, Sample
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.operations.base import Plan
+from brokers.framework.operations.filters import filter_lines, message_filters
 from brokers.framework.operations.parameters import parse_parameters
+from brokers.framework.ui.selection_query import selection_from_query
 from brokers.models import Cluster
 from monitoring.diagnosis.causes import History, diagnose
 from monitoring.diagnosis.report import Report
@@ -198,3 +202,11 @@ def test_the_list_and_the_chart_account_for_scheduled_messages(
     client = login_as("operator")
     assert "900 scheduled" in client.get(reverse("queues", args=("local",))).text
     assert "Ready and unacked messages" in client.get(reverse("queue", args=("local", "/", "tasks"))).text
+
+
+def test_a_plan_states_a_local_due_time_in_utc() -> None:
+    with timezone.override("Europe/Berlin"):
+        selection = selection_from_query(QueryDict("due_before=2027-01-04T19:21:29"))
+    assert filter_lines(message_filters(selection)) == [
+        "Only messages that are due before 2027-01-04 18:21:29 UTC"
+    ]
