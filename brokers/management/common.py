@@ -6,11 +6,10 @@ import json
 import os
 import signal
 import threading
-from argparse import ArgumentParser, ArgumentTypeError
+from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -33,7 +32,7 @@ from brokers.management.interruption import (
     is_resumable,
     run_interruptibly,
 )
-from brokers.management.options import add_parameter_options, read_parameter_options
+from brokers.management.options import add_parameter_options, parse_time, read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation
 from brokers.system.allocator import start_trimming
@@ -357,17 +356,6 @@ def add_selection_options(
 
 def add_time_option(parser: ArgumentParser, flag: str, help_text: str) -> None:
     parser.add_argument(flag, type=parse_time, metavar="TIME", help=help_text)
-
-
-def parse_time(text: str) -> float:
-    """Convert an ISO 8601 time to a Unix timestamp. A time without an offset is in UTC."""
-    try:
-        time = datetime.fromisoformat(text)
-    except ValueError:
-        raise ArgumentTypeError(
-            f"{text!r} is not a valid time. Use 2026-11-24T17:15:00 (UTC) or 2026-11-24T19:15:00+02:00."
-        ) from None
-    return (time if time.tzinfo is not None else time.replace(tzinfo=UTC)).timestamp()
 
 
 def store_location(text: str) -> str:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from argparse import SUPPRESS, ArgumentParser, ArgumentTypeError, BooleanOptionalAction
 from collections.abc import Collection, Mapping
+from datetime import UTC, datetime
 from getpass import getpass
 from pathlib import Path
 from types import NoneType, UnionType
@@ -15,6 +17,7 @@ from django.core.management.base import CommandError
 from pydantic.fields import FieldInfo
 
 from brokers.framework.operations.parameters import Parameters
+from brokers.framework.operations.selection import UnixTime
 from brokers.management.handlers import DEST_PREFIX, Options
 
 
@@ -73,6 +76,10 @@ def _add_option(
     }
     if field.default is False:
         parser.add_argument(flag, action="store_true", **settings)
+        return
+    if UnixTime in get_args(field.annotation):
+        settings["help"] += " (or ISO 8601)"
+        parser.add_argument(flag, type=parse_time, metavar="TIME", **settings)
         return
     value_type = _unwrap(get_args(annotation)[0]) if is_list else annotation
     settings |= _value_settings(value_type, flag) | ({"action": "append"} if is_list else {})
@@ -142,6 +149,21 @@ def _help(description: str, default: object, is_repeatable: bool) -> str:
     elif type(default) in (int, float, str) and default != "":
         text += f" (default: {default})"
     return text.replace("%", "%%")
+
+
+def parse_time(text: str) -> float:
+    """Convert an ISO 8601 time or a Unix time to a Unix timestamp. A time without an offset is in UTC."""
+    # A shorter number is more likely a year or a date, and would select far more than intended.
+    if re.fullmatch(r"(0|\d{9,11})(\.\d+)?", text):
+        return float(text)
+    try:
+        time = datetime.fromisoformat(text)
+    except ValueError:
+        raise ArgumentTypeError(
+            f"{text!r} is not a valid time. Use 2026-11-24T17:15:00 (UTC), 2026-11-24T19:15:00+02:00 "
+            "or a Unix time."
+        ) from None
+    return (time if time.tzinfo is not None else time.replace(tzinfo=UTC)).timestamp()
 
 
 def _parse_json(text: str) -> object:

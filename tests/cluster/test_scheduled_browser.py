@@ -316,13 +316,12 @@ def test_the_commands_in_the_guide(trial: Trial) -> None:
     section = guide.partition("## See and change scheduled messages")[2].partition("\n## ")[0]
     outputs = []
     for line in re.findall(r"^mqconsole (.*)", section, re.MULTILINE):
-        arguments = shlex.split(
-            line.replace("2027-03-01T09:00", iso(due_time(3))).replace("1803891600", str(due_time(3)))
-        )
+        arguments = shlex.split(line.replace("2027-03-01T09:00", iso(due_time(3))))
         call_command(*arguments, "--cluster", "c", stdout=(output := StringIO()))
         outputs.append(output.getvalue().splitlines())
     counts, listed, *_operations = outputs
     assert [line.split()[-1] for line in counts] == ["0", "3", "0", "0"]
+    assert re.fullmatch(r"celery  from .+ UTC to .+ UTC  3", counts[1])
     assert [line.split()[1] for line in listed] == ["1", "0"]
     assert {number: "expires" in headers for number, headers in take_ready(trial).items()} == {
         0: False,

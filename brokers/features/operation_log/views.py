@@ -11,6 +11,7 @@ from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, QueryDict, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 from django.shortcuts import get_object_or_404, redirect
+from django.urls import reverse
 from django.utils.translation import gettext as _
 
 from brokers.domain.errors import ClusterError
@@ -21,6 +22,7 @@ from brokers.features.celery_tasks.views.sections import build_list_url
 from brokers.features.dead_letters.operations import Redrive, search_query_for_run
 from brokers.features.messages.operations import export
 from brokers.features.messages.operations.export import Export
+from brokers.features.messages.operations.scheduled import DiscardDelayed, ReleaseDelayed
 from brokers.features.migration.cursor import MigrationCursor
 from brokers.features.migration.state import MIGRATE, ROLL_BACK, STEPS
 from brokers.features.moves.cursor import MoveVHostCursor
@@ -125,6 +127,13 @@ class OperationPage(Page):
         is_readable = not queue or self.cluster.read_scope.includes(vhost, queue)
         return build_list_url(self.cluster, vhost, queue if is_readable else "")
 
+    def _build_schedule_url(self, operation: Operation | None) -> str:
+        if operation is None or operation.type_name not in (ReleaseDelayed.name, DiscardDelayed.name):
+            return ""
+        return reverse(
+            "delayed", args=(self.cluster.slug, operation.params["vhost"], operation.params["name"])
+        )
+
     def context(self, state: State) -> dict[str, Any]:
         operation = self._operation()
         # Live updates are rendered once for all viewers with the same scopes, so use only those scopes here.
@@ -140,6 +149,7 @@ class OperationPage(Page):
             "operation": operation,
             "missing": operation is None,
             "tasks_url": self._build_tasks_url(operation),
+            "schedule_url": self._build_schedule_url(operation),
             "move_rows": move_progress.list_rows() if move_progress else (),
             "is_migration_step": operation and operation.kind in STEPS,
             "migration_progress": MigrationCursor.load_or_none(operation.cursor)

@@ -31,9 +31,8 @@ from brokers.management.common import (
     ClusterOptions,
     SelectionOptions,
     add_selection_options,
-    parse_time,
 )
-from brokers.management.options import read_parameter_options
+from brokers.management.options import parse_time, read_parameter_options
 from brokers.models import Cluster
 from brokers.text.formatting import format_utc
 
@@ -127,6 +126,7 @@ class Command(ClusterCommand):
         if not summary.is_complete:
             self.stderr.write(f"{name}: {INCOMPLETE_SCHEDULE}")
         for interval in list_intervals(bounds, summary.counts):
-            end = "later" if interval.before is None else f"before {format_utc(interval.before)}"
-            text = f"{name}  {end}  {interval.messages}"
+            start = "now" if interval.since is None else format_utc(interval.since)
+            end = "on" if interval.before is None else f"to {format_utc(interval.before)}"
+            text = f"{name}  from {start} {end}  {interval.messages}"
             yield json.dumps({"queue": name, **interval._asdict()}) if options.json else text

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import ArgumentParser
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
@@ -21,6 +22,7 @@ from brokers.framework.operations.base import Plan
 from brokers.framework.operations.filters import filter_lines, message_filters
 from brokers.framework.operations.parameters import parse_parameters
 from brokers.framework.ui.selection_query import selection_from_query
+from brokers.management.options import add_parameter_options
 from brokers.models import Cluster
 from monitoring.diagnosis.causes import History, diagnose
 from monitoring.diagnosis.report import Report
@@ -63,7 +65,7 @@ def test_due_messages_without_consumers_are_a_backlog() -> None:
 
 
 def test_a_burst_of_due_messages_is_not_extrapolated() -> None:
-    rates = {
+    rates: dict[str, Any] = {
         "publish_rate": 0.0,
         "due_rate": 720.0,
         "ack_rate": 5.0,
@@ -201,7 +203,7 @@ def test_the_list_and_the_chart_account_for_scheduled_messages(
     fake.put(HOLDING)
     client = login_as("operator")
     assert "900 scheduled" in client.get(reverse("queues", args=("local",))).text
-    assert "Ready and unacked messages" in client.get(reverse("queue", args=("local", "/", "tasks"))).text
+    assert "Ready and unacked" in client.get(reverse("queue", args=("local", "/", "tasks"))).text
 
 
 def test_a_plan_states_a_local_due_time_in_utc() -> None:
@@ -210,3 +212,12 @@ def test_a_plan_states_a_local_due_time_in_utc() -> None:
     assert filter_lines(message_filters(selection)) == [
         "Only messages that are due before 2027-01-04 18:21:29 UTC"
     ]
+
+
+@pytest.mark.parametrize("text", ["1803891600", "2027-03-01T09:00", "2027-03-01T10:00+01:00"])
+def test_an_operation_takes_both_notations_of_a_time(text: str) -> None:
+    parser = ArgumentParser()
+    add_parameter_options(
+        parser, OPERATION_TYPES["cancel-scheduled"].parameter_model, exclude=("vhost", "name")
+    )
+    assert list(vars(parser.parse_args(["--due-since", text])).values()) == [1803891600]

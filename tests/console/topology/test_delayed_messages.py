@@ -6,6 +6,7 @@ import time
 
 import pytest
 from django.test import Client
+from django.urls import reverse
 
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, ExchangeRow
 from brokers.domain.content import DELAYED, SourceKey
@@ -76,6 +77,8 @@ def test_release_selected_messages_and_discard_the_rest(
     assert confirm(operator, f"{DELAYED_URL}discard/", form).status_code == 302
     run_latest_operation()
     assert bodies(delayed_cluster, ("/", "later", DELAYED)) == []
+    page = operator.get(reverse("operation", args=("local", Operation.objects.latest("pk").pk))).text
+    assert f'href="{DELAYED_URL}">View delayed messages' in page
     assert "has no delayed messages" in operator.get(f"{DELAYED_URL}discard/").content.decode()
 
 
