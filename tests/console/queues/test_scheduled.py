@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
+from argparse import ArgumentParser
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
 import pytest
+from django.http import QueryDict
 from django.test import Client
 from django.urls import reverse
+from django.utils import timezone
 
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.embedded.engine.control.rows import Evidence, QueueDeclaration
+from brokers.features.queues.views.lag import growth_rate
+from brokers.framework.live.history import RecentSamples, Sample
 from brokers.framework.operations import OPERATION_TYPES
 from brokers.framework.operations.base import Plan
+from brokers.framework.operations.filters import filter_lines, message_filters
 from brokers.framework.operations.parameters import parse_parameters
+from brokers.framework.ui.selection_query import selection_from_query
+from brokers.management.options import add_parameter_options
 from brokers.models import Cluster
 from monitoring.diagnosis.causes import History, diagnose
+from monitoring.diagnosis.report import Report
 from monitoring.timeseries.live import queue_values
+from tests.console.fakes.clients import connection, consumer
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.plans import refusal_of
 
@@ -50,7 +60,40 @@ def test_due_messages_without_consumers_are_a_backlog() -> None:
     diagnosis = diagnose(waiting, [], History(), 0)
     assert waiting.lag == 120
     assert diagnosis.cause == "no_consumers"
-    assert diagnosis.publish_rate == 0
+    assert diagnosis.publish_rate == 50
+    assert diagnosis.due_rate == 0
+
+
+def test_a_burst_of_due_messages_is_not_extrapolated() -> None:
+    rates: dict[str, Any] = {
+        "publish_rate": 0.0,
+        "due_rate": 720.0,
+        "ack_rate": 5.0,
+        "deliver_rate": 5.0,
+        "redeliver_rate": 0.0,
+    }
+    burst = queue(
+        "tasks", messages=3580, ready=3576, unacked=4, consumers=1, due_header="eta", oldest_age=4.0, **rates
+    )
+    workers = [replace(consumer(connection(1), "tasks", "worker"), prefetch=4)]
+    history = History(earlier_publish_rate=0.0)
+    diagnosis = diagnose(burst, workers, history, 0)
+    evidence = dict(Report(diagnosis).evidence)
+    assert diagnosis.cause == "too_few_consumers"
+    assert diagnosis.estimated_extra_consumers is None
+    assert evidence["Publish rate"] == "0/s"
+    assert evidence["Becoming due"] == "720/s"
+    lasting = replace(burst, messages=20_004, ready=20_000, oldest_age=28.0)
+    assert diagnose(lasting, workers, history, 0).estimated_extra_consumers == 143
+
+
+def test_the_trend_starts_after_a_burst_that_has_ended() -> None:
+    history = RecentSamples()
+    for at, ready in ((0.0, 0), (40.0, 3600), (50.0, 3300)):
+        history.add(Sample(at, ready, 0, 0, 0))
+    draining = queue("tasks", messages=3000, due_header="eta", due_rate=0.0, ack_rate=30.0)
+    assert growth_rate(draining, history, 60.0) == -30
+    assert growth_rate(replace(draining, due_rate=130.0), history, 60.0) == 100
 
 
 def test_plans_name_the_scheduled_messages(row: Cluster, fake: FakeCluster) -> None:
@@ -120,3 +163,61 @@ def test_the_page_offers_the_due_header_only_where_it_helps(
     assert "due header: eta" in show("tasks")
     assert "due-header-offer" not in show("grouped")
     assert "The due header has no effect." in show("grouped")
+
+
+@pytest.mark.parametrize(
+    ("queue_type", "delay_vhost", "is_bypassed"),
+    [("quorum", "/", True), ("classic", "/", False), ("quorum", "other", False)],
+)
+def test_the_plan_warns_of_tasks_that_the_queue_cannot_know(
+    row: Cluster, fake: FakeCluster, queue_type: str, delay_vhost: str, is_bypassed: bool
+) -> None:
+    fake.put(queue("tasks", type=queue_type), replace(queue("celery_delayed_0"), vhost=delay_vhost))
+    warnings = " ".join(plan(row, "set-due-header", **TASKS).warnings)
+    assert "Revoke those tasks again" in warnings
+    assert ("native delayed delivery" in warnings) == is_bypassed
+    assert not plan(row, "set-due-header", **TASKS, header="due").warnings
+
+
+@pytest.mark.parametrize(
+    ("header", "has_early_tasks", "expected"),
+    [("eta", True, True), ("eta", False, False), ("due", True, False)],
+)
+def test_the_page_asks_for_a_restart_while_workers_still_hold_tasks(
+    row: Cluster,
+    fake: FakeCluster,
+    login_as: Callable[[str], Client],
+    header: str,
+    has_early_tasks: bool,
+    expected: bool,
+) -> None:
+    evidence = Evidence(has_early_tasks=has_early_tasks)
+    fake.put(queue("tasks", messages=30, unacked=30, due_header=header, evidence=evidence))
+    page = login_as("operator").get(reverse("queue", args=("local", "/", "tasks"))).text
+    assert ("Restart your workers once." in page) == expected
+
+
+def test_the_list_and_the_chart_account_for_scheduled_messages(
+    row: Cluster, fake: FakeCluster, login_as: Callable[[str], Client]
+) -> None:
+    fake.put(HOLDING)
+    client = login_as("operator")
+    assert "900 scheduled" in client.get(reverse("queues", args=("local",))).text
+    assert "Ready and unacked" in client.get(reverse("queue", args=("local", "/", "tasks"))).text
+
+
+def test_a_plan_states_a_local_due_time_in_utc() -> None:
+    with timezone.override("Europe/Berlin"):
+        selection = selection_from_query(QueryDict("due_before=2027-01-04T19:21:29"))
+    assert filter_lines(message_filters(selection)) == [
+        "Only messages that are due before 2027-01-04 18:21:29 UTC"
+    ]
+
+
+@pytest.mark.parametrize("text", ["1803891600", "2027-03-01T09:00", "2027-03-01T10:00+01:00"])
+def test_an_operation_takes_both_notations_of_a_time(text: str) -> None:
+    parser = ArgumentParser()
+    add_parameter_options(
+        parser, OPERATION_TYPES["cancel-scheduled"].parameter_model, exclude=("vhost", "name")
+    )
+    assert list(vars(parser.parse_args(["--due-since", text])).values()) == [1803891600]
