@@ -124,7 +124,9 @@ def test_counters_survive_leader_change_and_queue_deletion(
 def test_every_exported_metric_has_a_value(cluster: Cluster, adapter: EmbeddedCluster) -> None:
     with channel_on(cluster, "node3") as channel:
         gate = {"x-delivery-rate": 100, "x-breaker-threshold": 50, "x-delivery-paused": True}
-        channel.queue_declare("measured", durable=True, arguments={"x-max-length": 10, **gate})
+        channel.queue_declare(
+            "measured", durable=True, arguments={"x-max-length": 10, "x-due-header": "eta", **gate}
+        )
         channel.basic_publish("", "measured", b"x")
         channel.basic_consume("measured", lambda *args: None)
         cluster.wait_for(

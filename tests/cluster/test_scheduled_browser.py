@@ -265,8 +265,10 @@ def test_other_operations_select_by_due_time(trial: Trial) -> None:
     operation = confirm(trial, "discard", discard)
     assert operation.kind == "discard" + models.Operation.ID_VARIANT_SUFFIX
     assert operation.result["done"] == 2
-    assert trial.run("redrive", **queue, queue=target, due_before=due_time(4))["done"] == 2
-    assert trial.run("replay", **queue, to_queue=target, due_since=due_time(5))["published"] == 1
+    assert plan(trial, "redrive", queue=target, due_before=due_time(4)).refusal
+    early = {**queue, "accept_risks": ["reordering"]}
+    assert trial.run("redrive", **early, queue=target, due_before=due_time(4))["done"] == 2
+    assert trial.run("replay", **early, to_queue=target, due_since=due_time(5))["published"] == 1
     assert trial.count(target) == 3
     assert list_waiting(trial) == [4, 5]
     assert not any("scheduled" in warning for warning in plan(trial, "discard", outcomes=["ready"]).warnings)
@@ -277,7 +279,7 @@ def test_a_moved_task_stays_canceled(trial: Trial) -> None:
     target = Trial(f"{trial.kind}-target", trial.row, trial.row, trial.port, vhost="/")
     target.declare()
     trial.run("cancel-scheduled", vhost="/", name=trial.kind)
-    trial.run("redrive", vhost="/", name=trial.kind, queue=target.kind)
+    trial.run("redrive", vhost="/", name=trial.kind, queue=target.kind, accept_risks=["reordering"])
     assert "expires" in take_ready(target)[0]
 
 

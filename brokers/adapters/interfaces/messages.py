@@ -28,6 +28,7 @@ from brokers.embedded.engine.control.message_rows import DelayedSummary
 from brokers.embedded.engine.control.message_rows import Message as Message
 from brokers.embedded.engine.control.message_rows import ScheduleSummary as ScheduleSummary
 from brokers.embedded.engine.core.messages.revocations import CELERY_DUE_HEADER as CELERY_DUE_HEADER
+from brokers.embedded.engine.core.messages.revocations import REVOKED_EXPIRY_TIME as REVOKED_EXPIRY_TIME
 from brokers.embedded.engine.core.messages.search import MAX_JSON_BYTES as MAX_JSON_BYTES
 from brokers.embedded.engine.core.messages.search import MessageSearch as MessageSearch
 from brokers.embedded.engine.core.messages.search import find_fields as find_fields

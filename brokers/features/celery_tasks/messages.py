@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, Self
 from zlib import crc32
 
 from brokers.adapters.interfaces.browser import MAX_IDS, MessageBrowser, MessageSelection
-from brokers.adapters.interfaces.messages import CeleryTask, Message, parse_task
+from brokers.adapters.interfaces.messages import REVOKED_EXPIRY_TIME, CeleryTask, Message, parse_task
 from brokers.adapters.interfaces.retained import UNREPORTED_OUTCOME, UNSETTLED_STATES, outcome_of
 from brokers.domain.console_queues import find_failed_task_source, is_console_queue
 from brokers.domain.types import Queue, QueueKey
@@ -25,8 +25,6 @@ IDENTITY_BYTES: Final = 1024
 MAX_CLOCK_SKEW_S: Final = 1.0
 """The difference that is allowed between the clocks of two queues' leaders."""
 REPUBLISH_HEADERS: Final = ("x-redriven-from", "x-replayed-from")
-REVOKED_EXPIRY_TIME: Final = "2000-01-01T00:00:00+00:00"
-"""The ``expires`` with which a queue delivers a revoked task. A moved or restored copy is stored with it."""
 _IDENTITY_HEADERS: Final = (
     "task",
     "id",

@@ -51,6 +51,8 @@ from brokers.text.translatable import gettext as _
 MAX_PAUSE_S: Final = 30 * 86_400
 MAX_REASON_CHARS: Final = 300
 DUE_HEADER_KEY: Final = "due-header"
+LARGE_BACKLOG: Final = 10_000
+"""A queue can take a noticeable time to read the due times of this many messages."""
 
 DeliveryRate = Annotated[float, Field(ge=MIN_RATE, le=MAX_RATE, allow_inf_nan=False)]
 
@@ -536,6 +538,11 @@ def _due_header_lines(queue: Queue, header: str | None) -> Iterator[str]:
     yield _('%(queue)s will hold each message until the time in its header "%(header)s".') % values
     if queue.unacked_count.may_be_positive:
         yield _("Messages that consumers already hold stay there until they are requeued, as by a restart.")
+    if queue.messages is None or queue.messages >= LARGE_BACKLOG:
+        yield _(
+            "The queue delivers nothing until it has read the headers of its messages. That can take a minute "
+            "for a million scheduled ones."
+        )
     if header == CELERY_DUE_HEADER:
         yield _(
             "Revoking a held task cancels it even if no worker is running. Celery gives the reason as expired."

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from brokers.adapters.interfaces.messages import Message
-from brokers.embedded.engine.core.messages.revocations import _EXPIRY_TIME
+from brokers.embedded.engine.core.messages.revocations import REVOKED_EXPIRY_TIME
 from brokers.features.celery_tasks import events, runs
 from brokers.features.celery_tasks.events import decode_events
 from brokers.features.celery_tasks.outcomes import MAX_OUTCOME_BYTES, Outcome, decode_outcome, encode_outcome
@@ -80,7 +80,7 @@ def test_the_queue_decides_whether_a_held_task_is_scheduled() -> None:
 
 def test_a_moved_copy_of_a_canceled_task_is_canceled() -> None:
     scenario = Scenario()
-    scenario.publish("a", eta=FUTURE, expires=_EXPIRY_TIME)
+    scenario.publish("a", eta=FUTURE, expires=REVOKED_EXPIRY_TIME)
     assert scenario.describe() == ["revoked canceled"]
 
 
@@ -89,7 +89,7 @@ def test_a_moved_copy_of_a_canceled_task_is_canceled() -> None:
     [
         (None, "revoked"),
         (FUTURE, "revoked"),
-        (_EXPIRY_TIME, "revoked"),
+        (REVOKED_EXPIRY_TIME, "revoked"),
         ("2020-01-01T00:00:00+00:00", "expired"),
     ],
 )

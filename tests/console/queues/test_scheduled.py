@@ -107,6 +107,15 @@ def test_plans_name_the_scheduled_messages(row: Cluster, fake: FakeCluster) -> N
     assert "900 scheduled messages will not be purged" in " ".join(plan(row, "purge", queues=queues).lines)
 
 
+@pytest.mark.parametrize(("messages", "pauses"), [(10, False), (50_000, True)])
+def test_the_plan_announces_the_pause_for_a_large_backlog(
+    row: Cluster, fake: FakeCluster, messages: int, pauses: bool
+) -> None:
+    fake.put(queue("tasks", messages=messages, ready=messages))
+    lines = plan(row, "set-due-header", vhost="/", name="tasks").lines
+    assert any("delivers nothing" in line for line in lines) is pauses
+
+
 @pytest.mark.parametrize(
     ("fields", "params", "expected"),
     [

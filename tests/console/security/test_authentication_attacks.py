@@ -54,6 +54,7 @@ def _clear_cache(settings: Any) -> None:
 
 @pytest.fixture
 def dead_letters(row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeDeadLetters:
+    fake.put(queue(KEY[1]))
     fake_letters = FakeDeadLetters(make_dead_letter(1), make_dead_letter(2))
     monkeypatch.setattr(fake, "dead_letters", lambda: fake_letters, raising=False)
     return fake_letters

@@ -153,7 +153,8 @@ def test_messages_are_delivered_when_they_are_due_and_block_no_others() -> None:
     queue = ScheduledQueue()
     queue.consume(credit=1)
     queue.send(2000, 1000, None, -1)
-    assert (queue.ready, queue.scheduled) == (1, 2)
+    assert queue.ready == 1
+    assert queue.scheduled == 2
     assert queue.delivered() == [2]
     queue.settle(ACK, 2)
     assert queue.delivered() == [3]
@@ -270,7 +271,8 @@ def test_drop_head_counts_only_due_messages(limit: dict[str, int]) -> None:
     queue.send(1000, HOUR_MS, HOUR_MS, None, None)
     queue.wait(RECORD_INTERVAL_MS)
     queue.fail_over()
-    assert (queue.ready, queue.scheduled) == (2, 3)
+    assert queue.ready == 2
+    assert queue.scheduled == 3
     assert queue.leader.dispatcher.ready_bytes == 2 * len(BODY)
     queue.wait(1000)
     queue.consume()
@@ -284,7 +286,8 @@ def test_a_full_queue_accepts_scheduled_messages_and_loses_none(limit: dict[str,
     queue.send(1000, 1000, None)
     queue.send(None)
     queue.send(1000)
-    assert (queue.ready, queue.scheduled) == (1, 3)
+    assert queue.ready == 1
+    assert queue.scheduled == 3
     queue.wait(1000)
     assert queue.ready == 4
 
@@ -373,7 +376,8 @@ def test_turning_it_on_withholds_the_backlog_and_later_the_requeued_messages() -
     assert queue.delivered() == [0]
     queue.set_header("eta")
     queue.resume(0)
-    assert (queue.ready, queue.scheduled) == (1, 1)
+    assert queue.ready == 1
+    assert queue.scheduled == 1
     queue.settle(REQUEUE, 0)
     assert queue.scheduled == 2
     queue.consume(2)

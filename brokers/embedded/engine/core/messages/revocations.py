@@ -25,8 +25,9 @@ REVOCATION_TTL_MS: Final = 3 * 3600 * 1000
 MAX_REVOCATIONS: Final = 50_000
 """The number of keys that a queue remembers (Celery's ``REVOKES_MAX``)."""
 STAMP_KEY_FLAG: Final = 1 << 63
-_EXPIRY_TIME: Final = "2000-01-01T00:00:00+00:00"
-_EXPIRED: Final = {"expires": encode_field("expires", _EXPIRY_TIME)}
+REVOKED_EXPIRY_TIME: Final = "2000-01-01T00:00:00+00:00"
+"""The ``expires`` with which a queue delivers a revoked task. A moved or restored copy is stored with it."""
+_EXPIRED: Final = {"expires": encode_field("expires", REVOKED_EXPIRY_TIME)}
 
 
 _Scalar = str | int | float | bool | None
@@ -116,7 +117,7 @@ def is_marked_revoked(header: bytes) -> bool:
     """Return whether a valid content header is a result of ``mark_revoked``, as in a restored or moved copy."""
     if _EXPIRED["expires"] not in header:
         return False
-    return decode_selected_headers(header, ("expires",)).get("expires") == _EXPIRY_TIME
+    return decode_selected_headers(header, ("expires",)).get("expires") == REVOKED_EXPIRY_TIME
 
 
 def mark_revoked(header: bytes) -> bytes:
