@@ -117,7 +117,8 @@ def test_the_guide_passes_earlier_revocations_to_the_queue(nodes: Cluster, appli
     (snippet,) = re.findall("```python\n(.*?)```", GUIDE.read_text(encoding="utf-8"), re.DOTALL)
 
     def revoke_again() -> bool:
-        exec(snippet, {"app": producer})  # A slow worker can miss the timeout of `inspect`.
+        # This is repeated because a slow worker can miss the timeout of `inspect`.
+        exec(snippet, {"app": producer})  # noqa: S102  it is our own
         return count_scheduled(nodes) == 0
 
     application.wait_for(revoke_again, "the queue releases the task")

@@ -187,11 +187,14 @@ class Checker:
         """Return the time until which ``queue`` must withhold a message, unless its due header is turned off."""
         if message.due is None or not queue.has_due_header:
             return message.sent
-        # A shovel passes a message on without its due header after "run now".
+        # An earlier queue passes a message on without its due header after "run now", and marks a canceled task.
+        sources = [self.find_source(message, exchange) for exchange in message.paths[queue][1:]]
         changes = [
             change.start
             for change in self.changes[message.id]
-            if change.queue is queue or (change.action == "run" and len(message.paths[queue]) > 1)
+            if change.queue is queue
+            or (change.action == "run" and sources)
+            or (change.action == "cancel" and message.is_task and change.queue in sources)
         ]
         # A clock that follows a wrong system clock gains at most 1 %.
         skewed_since = min((fault.start for fault in self.faults if fault.name == "set-clock"), default=inf)
@@ -423,7 +426,9 @@ class Checker:
             opened = next((sample.time for sample in history.samples if sample.has_tripped), inf)
             rejected = {item.message for item in history.deliveries if item.replied < end - 0.5}
             # A new leader starts with an empty window, and a lost probe is replaced at once.
-            faults = self.count_faults(0, end)
+            # A change of the due header starts a new leader too.
+            header_changes = [time for period in history.unscheduled for time in (period.start, period.end)]
+            faults = self.count_faults(0, end) + sum(0 < time <= end for time in header_changes)
             if opened == inf and not faults and len(rejected) > BREAKER_WINDOW:
                 yield "gate", f"the breaker of {queue.name} stayed closed after {len(rejected)} rejections"
             probes = len(list_arrivals(opened, end))

@@ -516,6 +516,35 @@ def test_revocations_are_bounded_and_none_is_forgotten_before_its_search() -> No
     assert queue.take_revoked() == {0: True}
 
 
+def test_a_repeated_revocation_pushes_out_no_other_and_is_renewed() -> None:
+    queue = ScheduledQueue()
+    queue.consume()
+    queue.revoke(task_id=["repeated", "other"])
+    queue.run_until_idle()
+    queue.wait(HOUR_MS)
+    queue.revoke(task_id=["repeated"] * revocations.MAX_REVOCATIONS)
+    queue.run_until_idle()
+    queue.send(HOUR_MS, id="other")
+    queue.wait(revocations.REVOCATION_TTL_MS - 1)
+    queue.send(HOUR_MS, id="other")
+    queue.send(HOUR_MS, id="repeated")
+    assert queue.take_revoked() == {0: True, 2: True}
+
+
+def test_a_revoked_task_that_arrives_late_neither_expires_nor_pushes_out_another() -> None:
+    queue = ScheduledQueue(max_length=1, message_ttl=1000)
+    queue.revoke(task_id="1")
+    queue.send(None)
+    queue.send(-2000)
+    queue.consume()
+    assert queue.take_revoked() == {0: False, 1: True}
+
+
+def test_an_id_of_another_type_does_not_hide_the_others() -> None:
+    command = {"method": "revoke", "arguments": {"task_id": [None, {"__type__": "uuid"}, "a"]}}
+    assert len(read_keys("application/json", json.dumps(command).encode())) == 1
+
+
 def test_all_supported_serializers_give_the_same_keys() -> None:
     command = {
         "method": "revoke",

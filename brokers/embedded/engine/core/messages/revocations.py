@@ -30,14 +30,18 @@ REVOKED_EXPIRY_TIME: Final = "2000-01-01T00:00:00+00:00"
 _EXPIRED: Final = {"expires": encode_field("expires", REVOKED_EXPIRY_TIME)}
 
 
-_Scalar = str | int | float | bool | None
+class _Ignored(Struct, gc=False):
+    """A map, such as Kombu's form of a UUID. It matches no task, and its content is not decoded."""
+
+
+_Value = str | int | float | bool | _Ignored | None
 
 
 class _Arguments(Struct):
-    """The types let the decoder stop at the first nested value, of which a hostile body has a million."""
+    """The types let the decoder stop at the first nested list, of which a hostile body has a million."""
 
-    task_id: _Scalar | list[_Scalar] = None
-    headers: dict[str, _Scalar | list[_Scalar]] | list[str] | None = None
+    task_id: _Value | list[_Value] = None
+    headers: dict[str, _Value | list[_Value]] | list[str] | None = None
 
 
 class _Command(Struct):
@@ -100,7 +104,7 @@ def read_revoked_keys(header: bytes, body: bytes) -> Iterator[int | None]:
         else:
             raise ValueError("its serializer is not json, msgpack or pickle")
     except (RecursionError, msgspec.MsgspecError) as error:
-        raise ValueError("its body is malformed, or has a nested ID or stamp") from error
+        raise ValueError("its body is malformed, or has nested lists") from error
     arguments = command.arguments or _Arguments()
     if command.method in ("revoke", "terminate"):
         for task_id in _as_list(arguments.task_id):

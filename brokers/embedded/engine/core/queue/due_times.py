@@ -135,14 +135,19 @@ class DueTimes:
         return self.revocation_count - self.searched_count
 
     @property
+    def _searched_key_count(self) -> int:
+        """The number of oldest keys that need no search. It is a lower bound, because a key can be repeated."""
+        return max(0, len(self.revocations) - self.unsearched_count)
+
+    @property
     def expire_revocations_at(self) -> int:
         """The time (ms) at which the leader must propose an entry, which removes the expired revocations."""
-        if len(self.revocations) == self.unsearched_count:
+        if not self._searched_key_count:
             return NEVER
         return self.revocations.times[0] + REVOCATION_TTL_MS + EXPIRY_DELAY_MS
 
     def list_unsearched_keys(self) -> list[int]:
-        return self.revocations.keys[len(self.revocations) - self.unsearched_count :].tolist()
+        return self.revocations.keys[self._searched_key_count :].tolist()
 
     def is_revoked(self, keys: Iterable[int]) -> bool:
         return any(key in self.revocations for key in keys)
@@ -218,7 +223,7 @@ class DueTimes:
         expired_count = min(revocations.count_added_by(stamp - REVOCATION_TTL_MS), MAX_EXPIRED_KEYS_PER_ENTRY)
         count = max(expired_count, len(revocations) - MAX_REVOCATIONS)
         # A revocation is forgotten only after the search for its tasks.
-        revocations.remove_oldest(min(count, len(revocations) - self.unsearched_count))
+        revocations.remove_oldest(min(count, self._searched_key_count))
 
     def settle(self, first: int, end: int) -> None:
         self.skipped.add(first, end)

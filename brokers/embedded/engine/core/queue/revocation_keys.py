@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Sequence
+from itertools import compress
 from typing import Final
 
 from brokers.embedded.engine.core.messages.revocations import STAMP_KEY_FLAG
@@ -13,7 +14,7 @@ REVOCATION_BYTES: Final = 24
 
 
 class RevocationKeys:
-    """Keys with the times (ms) at which they were added, oldest first. A key can occur more than once."""
+    """Keys with the times (ms) at which they were added, oldest first."""
 
     def __init__(self, keys: Sequence[int] = (), times: Sequence[int] = ()) -> None:
         self.keys = array("Q", keys)
@@ -32,12 +33,20 @@ class RevocationKeys:
         return bool(self.keys) and self._sorted_keys[-1] >= STAMP_KEY_FLAG
 
     def add(self, keys: Sequence[int], at: int) -> None:
+        """Add keys as the newest ones, also those that are already there."""
         if self.times:
             at = max(at, self.times[-1])  # The clock of a new leader can be slightly behind.
-        for key in keys:
+        unique_keys = dict.fromkeys(keys)
+        repeated = {key for key in unique_keys if key in self}
+        if repeated:
+            is_kept = [key not in repeated for key in self.keys]
+            self.keys = array("Q", compress(self.keys, is_kept))
+            self.times = array("Q", compress(self.times, is_kept))
+        for key in unique_keys:
             self.keys.append(key)
             self.times.append(at)
-            insort(self._sorted_keys, key)
+            if key not in repeated:
+                insort(self._sorted_keys, key)
 
     def count_added_by(self, time: int) -> int:
         return bisect_right(self.times, time)

@@ -125,15 +125,17 @@ class Scheduling:
             # A revoked task can arrive late, for example from Celery's own delay queues.
             if is_late and not is_revoked:
                 continue
-            row = DueTime(position, due, sizes[position - first], get_task_hash(keys[0]) if keys else 0)
-            self._scheduled.unrecorded.add(position, due, (row.body_bytes, row.task_hash))
+            task_hash = get_task_hash(keys[0]) if keys else 0
+            row = DueTime(position, max(due, messages.stamp), sizes[position - first], task_hash)
+            self._scheduled.unrecorded.add(position, row.due, (row.body_bytes, row.task_hash))
             self._change.added.append(row)
-            self._dispatcher.withhold_until(position, due)
             is_canceled = position in self._due_times.revoked or (
                 keys and revocations.is_marked_revoked(header)
             )
             if is_canceled or is_revoked:
                 self._change.releases.append((position, Release.REVOKED))
+                due = MAX_DUE_MS  # See ``release``.
+            self._dispatcher.withhold_until(position, due)
 
     def advance(self, now: int, on_released: Callable[[int, int], None]) -> bool:
         """Read unread headers, release due messages and search for revoked ones. Return whether work remains."""
