@@ -385,7 +385,9 @@ class Checker:
             message = item.message
             subject = f"{item.message} in {queue.name} arrived at {item.time:.3f}"
             is_in_group = is_grouped and message.group is not None
-            is_scheduled = queue.has_due_header and message.due is not None and message.due > 0
+            # A revoked task is withheld until its mark is committed, even if it is due on arrival.
+            is_withheld = (message.due or 0) > 0 or "expires" in item.headers
+            is_scheduled = queue.has_due_header and is_withheld
             if message not in direct or is_scheduled or (item.is_redelivered and not is_in_group):
                 continue
             # A node that was cut off can pass a delivery on late, so only one connection has a certain order.
