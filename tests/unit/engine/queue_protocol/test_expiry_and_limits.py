@@ -96,11 +96,11 @@ class Queue:
         properties = BasicProperties(expiration=expiration)
         self.publish_raw([(b"\x00\x01q", encode_header(properties, len(body)), body) for body in bodies])
 
-    def publish_raw(self, messages: list[tuple[bytes, bytes, bytes]]) -> None:
+    def publish_raw(self, messages: list[tuple[bytes, bytes, bytes]], flags: int = 0) -> None:
         """Publish one batch of (route, header, body) messages."""
         parts: list[bytes] = []
         ends: list[int] = []
-        flags = size = 0
+        size = 0
         for route, header, body in messages:
             flags |= int.from_bytes(header[12:14], "big")
             parts.append(entries.message_prefix(route, header) + route + header + body)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode_properties, encode_header
 from brokers.embedded.engine.core.queue.consumers import ConsumerState
 from brokers.embedded.engine.core.queue.due_times import Release
+from brokers.embedded.engine.core.queue.entries import FORWARDED_FLAG
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.queue_protocol.scheduling import Scheduling
@@ -16,9 +17,9 @@ COUNTDOWN_MS = 60_000
 SILENT_NODE = 2
 
 
-def publish_task(queue: Queue) -> None:
+def publish_task(queue: Queue, flags: int = 0) -> None:
     headers: dict[str, object] = {"task": "job", "id": "1", "eta": queue.now + COUNTDOWN_MS}
-    queue.publish_raw([(b"\x00\x01q", encode_header(BasicProperties(headers=headers), 0), b"")])
+    queue.publish_raw([(b"\x00\x01q", encode_header(BasicProperties(headers=headers), 0), b"")], flags)
 
 
 def get_scheduling(queue: Queue) -> Scheduling:
@@ -80,6 +81,13 @@ def test_the_dead_letter_of_a_canceled_task_stays_canceled() -> None:
     queue.settle(REJECT, 0)
     [letter] = queue.take_dead_letters()
     assert "expires" in (decode_properties(letter.header).headers or {})
+
+
+def test_a_forwarded_scheduled_message_is_no_overflow() -> None:
+    queue = Queue(due_header="eta", max_length=1, overflow="reject-publish-dlx", dead_letter_exchange="dlx")
+    publish_task(queue, FORWARDED_FLAG)
+    assert not queue.take_dead_letters()
+    assert queue.leader.dispatcher.scheduled_count == 1
 
 
 def test_a_search_skips_a_rebuilt_segment_index_that_lacks_the_queue() -> None:

@@ -202,28 +202,29 @@ class ExpiryAndLimits:
         """Restart the ``x-expires`` period, after a redeclare or a ``basic.get``."""
         self._was_used = True
 
-    def admit(self, batch: bytes, repeated_count: int) -> int | None:
+    def admit(self, batch: bytes, repeated_count: int, scheduled_count: int) -> int | None:
         """Return how many messages of ``batch`` fit within the queue's limits, or None if none applies.
 
-        The first ``repeated_count`` are duplicates or scheduled messages, which need no room. If duplicates did, a
-        retry could never get past the copies that an earlier attempt has stored.
+        The first ``repeated_count`` are duplicates, which need no room. If they did, a retry could never get past
+        the copies that an earlier attempt has stored. The first ``scheduled_count`` need none either.
         """
         if self.accepts_all_publishes or not self.settings.rejects_publishes:
             return None
-        count = entries.batch_identity(batch)[2] - repeated_count
+        free_count = max(repeated_count, scheduled_count)
+        count = entries.batch_identity(batch)[2] - free_count
         accepted = self._count_within_length(count, len(batch))
         bodies = 0
         if self.settings.max_bytes is not None:
-            accepted, bodies = self._count_within_max_bytes(batch, repeated_count, accepted)
+            accepted, bodies = self._count_within_max_bytes(batch, free_count, accepted)
         # The dead letter of a rejected publish is sent only once, which would lose a forwarded message.
         is_overflow = (
-            not accepted
+            not (accepted or scheduled_count)
             and bool(entries.batch_flags(batch) & entries.FORWARDED_FLAG)
             and self.settings.dead_letters_rejected_publishes
             and self.has_dead_letter_capacity
         )
         self._admitted.append(_Admission(accepted, bodies, len(batch) if accepted else 0, is_overflow))
-        return repeated_count + (count if is_overflow else accepted)
+        return free_count + (count if is_overflow else accepted)
 
     def admit_none(self) -> None:
         """Account for a batch that is rejected for another reason than the limits, in place of ``admit``."""

@@ -261,9 +261,10 @@ class Publishes:
                     if originals.is_retry(position, header, body):
                         keys[index] = key._replace(batch_index=key.batch_index | entries.CLAIM_KEY_FLAG)
         repeated_count = self._state.keys.count_repeated(keys, now) if keys else 0
+        scheduled_count = 0
         if self._scheduling is not None and self._limits.settings.rejects_publishes:
-            repeated_count = max(repeated_count, self._scheduling.count_leading(self.batches[0], now))
-        accepted_count = self._limits.admit(self.batches[0], repeated_count)
+            scheduled_count = self._scheduling.count_leading(self.batches[0], now)
+        accepted_count = self._limits.admit(self.batches[0], repeated_count, scheduled_count)
         return entries.encode_publish(
             now, entries.take_batch(self.batches), accepted_count, keys + ranges, is_high
         )
