@@ -379,13 +379,13 @@ _scheduled_case: Final = partial(
 
 SCHEDULED: Final = (
     _scheduled_case(
-        "Memory of the largest node for each task",
+        "Memory of the largest node for each scheduled task",
         metric="task_bytes",
         targets=[Target(64, None, is_max=True)],
         notes={"memory_mb": "of that node in total", "task_count": "tasks"},
     ),
     _scheduled_case(
-        "From killing the leader to the delivery of a new task",
+        "From killing the leader of a million scheduled tasks to the next delivery",
         metric="failover_ms",
         targets=[Target(2000, None, is_max=True)],
     ),
