@@ -214,7 +214,9 @@ def _may_be_due_burst(queue: Queue, growth: float) -> bool:
 
     A rate includes such a burst for ``RATE_WINDOW_S``. Lasting growth soon leaves a backlog of several windows.
     """
-    return queue.due_rate is not None and (queue.ready or 0) < 2 * RATE_WINDOW_S * growth
+    if queue.due_rate is None:
+        return False
+    return queue.ready is None or queue.ready < 2 * RATE_WINDOW_S * growth
 
 
 def _find_blocking_cause(
