@@ -130,9 +130,8 @@ class OperationPage(Page):
     def _build_schedule_url(self, operation: Operation | None) -> str:
         if operation is None or operation.type_name not in (ReleaseDelayed.name, DiscardDelayed.name):
             return ""
-        return reverse(
-            "delayed", args=(self.cluster.slug, operation.params["vhost"], operation.params["name"])
-        )
+        vhost, name = operation.params.get("vhost"), operation.params.get("name")
+        return reverse("delayed", args=(self.cluster.slug, vhost, name)) if vhost and name else ""
 
     def context(self, state: State) -> dict[str, Any]:
         operation = self._operation()
