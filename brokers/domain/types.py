@@ -234,9 +234,14 @@ class Queue(rows.Queue):
         return self.evidence.has_early_tasks and self.due_header is None and self.group_header is None
 
     @property
+    def holds_celery_tasks(self) -> bool:
+        """True if the queue withholds Celery tasks until their ETA, and stores their revocations."""
+        return self.due_header == CELERY_DUE_HEADER
+
+    @property
     def needs_worker_restart(self) -> bool:
         """True if workers still hold scheduled Celery tasks that they received before the due header was set."""
-        return self.evidence.has_early_tasks and self.due_header == CELERY_DUE_HEADER and bool(self.unacked)
+        return self.evidence.has_early_tasks and self.holds_celery_tasks and bool(self.unacked)
 
     @property
     def ignores_due_header(self) -> bool:

@@ -35,7 +35,7 @@ STRAGGLER_WAIT_S: Final = 3
 
 
 class Outcome(NamedTuple):
-    """What became of the tasks of one scenario. ``lateness_s`` has an item for each run of a wanted task."""
+    """The results of one scenario. ``lateness_s`` has an item for each run of a task that was not revoked."""
 
     deliveries: int
     runs: list[int]

@@ -17,7 +17,6 @@ from brokers import models
 from brokers.adapters.amqp.client import AmqpClient
 from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.messages import CELERY_DUE_HEADER
 from brokers.domain.console_queues import TASK_EVENT_STREAM, is_console_queue
 from brokers.domain.counts import Count
 from brokers.domain.effects import Effect
@@ -98,7 +97,7 @@ class RevokeTasks(MessageOperation[RevokeTasksParameters, RevokeTasksResult]):
         no_workers = PreconditionFailed(
             _("No worker with remote control is connected, so none would learn of it. Start a worker first.")
         )
-        stores_revocations = _stores_revocations(cluster, params)
+        stores_revocations = cluster.queue(params.vhost, params.name).holds_celery_tasks
         if not (workers or stores_revocations):
             raise no_workers
         # A list of tasks has the positions of a history, which differ from those of the queue on RabbitMQ.
@@ -158,7 +157,7 @@ class RevokeTasks(MessageOperation[RevokeTasksParameters, RevokeTasksResult]):
     ) -> Iterable[str]:
         if not result.revoked:
             yield _("None of the selected messages are in the queue anymore.")
-        if _stores_revocations(cluster, params) and any(
+        if cluster.queue(params.vhost, params.name).holds_celery_tasks and any(
             _is_held(message) and not message.is_canceled for message in _read_tasks(cluster, params)
         ):
             yield _(
@@ -195,10 +194,6 @@ def find_revocation(row: models.Cluster, vhost: str, task: Task) -> models.Opera
         if params.vhost == vhost and not positions.isdisjoint(params.positions or ()):
             return operation
     return None
-
-
-def _stores_revocations(cluster: Cluster, params: RevokeTasksParameters) -> bool:
-    return cluster.queue(params.vhost, params.name).due_header == CELERY_DUE_HEADER
 
 
 def _is_held(message: TaskMessage) -> bool:

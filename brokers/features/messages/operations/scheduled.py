@@ -15,7 +15,7 @@ from brokers.adapters.interfaces.browser import (
     ID_CRITERIA,
 )
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.messages import CELERY_DUE_HEADER, Message
+from brokers.adapters.interfaces.messages import Message
 from brokers.domain.content import DELAYED, SourceKey
 from brokers.domain.counts import Count
 from brokers.domain.effects import Action, Effect
@@ -313,7 +313,7 @@ class CancelScheduled(QueueScheduleChange):
             _("%(messages)s scheduled in %(queue)s will be canceled.")
             % {"messages": plurals.messages(params.count), "queue": params.name}
         ]
-        can_have_tasks = _can_have_tasks(cluster, params)
+        can_have_tasks = cluster.queue(params.vhost, params.name).holds_celery_tasks
         task_count = sum(map(_is_task, rows or ())) if can_have_tasks else 0
         if can_have_tasks and rows is None:
             lines.append(_("Celery tasks will be revoked, and other messages will be discarded."))
@@ -346,7 +346,7 @@ class CancelScheduled(QueueScheduleChange):
     def side_effects(
         self, row: models.Cluster, cluster: Cluster, params: ScheduledMessagesParameters
     ) -> Iterable[Effect]:
-        if not _can_have_tasks(cluster, params):
+        if not cluster.queue(params.vhost, params.name).holds_celery_tasks:
             return ()
         # Revoked tasks become ready, and then count toward a length limit.
         return displacement_risks(cluster, params.vhost, [params.name], params.count)
@@ -361,10 +361,6 @@ class CancelScheduled(QueueScheduleChange):
             result.revoked,
         )
         return join_texts(" ", (text, tasks))
-
-
-def _can_have_tasks(cluster: Cluster, params: ScheduledMessagesParameters) -> bool:
-    return cluster.queue(params.vhost, params.name).due_header == CELERY_DUE_HEADER
 
 
 def _is_task(row: Message) -> bool:
