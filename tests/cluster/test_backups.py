@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from io import StringIO
 from pathlib import Path
@@ -268,16 +269,17 @@ def test_messages_moved_between_queues_during_backup_are_not_lost(cluster: Clust
     fill(cluster, "in", range(300), size=100)
     fill(cluster, "out", range(0))
     stop = threading.Event()
+    taken: list[bytes] = []
 
     def move(node: str) -> None:
         with channel_on(cluster, node) as channel:
             channel.confirm_delivery()
-            # The queues are captured milliseconds apart. Without the wait, many messages would move in
-            # between.
+            # Without the wait, all messages would move before the backup starts.
             while not stop.wait(0.002):
                 method, properties, body = channel.basic_get("in")
                 if method is None:
                     return
+                taken.append(body)
                 channel.basic_publish("", "out", body, properties)
                 channel.basic_ack(method.delivery_tag)
 
@@ -285,10 +287,13 @@ def test_messages_moved_between_queues_during_backup_are_not_lost(cluster: Clust
     mover = threading.Thread(target=move, args=(next(n for n in cluster.names if n != victim),))
     mover.start()
     try:
-        cluster.wait_for(lambda: (cluster.queue("out")["messages"] or 0) > 20, "some messages were moved")
         operation = schedule.start(row, dispatch=False)
+        cluster.wait_for(lambda: (cluster.queue("out")["messages"] or 0) > 20, "some messages were moved")
         worker.run_slice(operation.pk, 0)
         cluster.kill(victim)
+        while Backup.objects.get(operation=operation).cut is None:
+            assert worker.run_slice(operation.pk, 0), "the backup ended without a cut"
+        taken_after_cut = len(taken)
         backup = Backup.objects.get(operation=run_to_success(operation))
     finally:
         stop.set()
@@ -297,8 +302,11 @@ def test_messages_moved_between_queues_during_backup_are_not_lost(cluster: Clust
     cluster.wait_for_leader("in", victim)
     restore(row, backup, prefix="back.")
     bodies = [body for name in ("back.in", "back.out") for _, body in drain(cluster, name)]
-    assert {int(body.split(b":")[0]) for body in bodies} == set(range(300))
-    assert len(bodies) <= 310  # Messages in flight during the capture may be in both queues.
+    copies = Counter(int(body.split(b":")[0]) for body in bodies)
+    assert set(copies) == set(range(300))
+    # A message that moved during the cut, or just before it, can be in both queues.
+    assert max(copies.values()) <= 2
+    assert all(copies[number] == 1 for number in range(taken_after_cut, 300))
 
 
 def test_restore_into_empty_cluster_recreates_everything(

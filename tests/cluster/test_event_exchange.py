@@ -54,6 +54,13 @@ class Listener:
         return events
 
 
+@pytest.fixture(scope="module")
+def _cluster_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A new cluster. In a reused one, the shovels and connections of other modules report their end late."""
+    with Cluster(tmp_path_factory.mktemp("cluster") / "home") as cluster:
+        yield cluster.start()
+
+
 @pytest.fixture
 def listener(cluster: Cluster) -> Iterator[Listener]:
     listener = Listener(cluster)
