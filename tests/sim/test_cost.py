@@ -28,6 +28,11 @@ def test_calls_per_message_match_the_baseline() -> None:
     count_calls()
 
 
+def test_the_trace_of_a_lone_message_is_current() -> None:
+    """After an intended change, replace the file with the output of ``--trace``."""
+    assert count_calls("--trace") == BASELINE_FILE.with_name("lone_message.txt").read_text(encoding="utf-8")
+
+
 @pytest.mark.slow
 def test_a_planted_regression_fails_and_is_named() -> None:
     output = count_calls("--only", "one-queue", "--bug", "publish_batches_are_small", status=1)

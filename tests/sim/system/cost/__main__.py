@@ -20,10 +20,12 @@ from tests.sim.system.cost.baseline import (
     read_baseline,
     write_baseline,
 )
-from tests.sim.system.cost.counter import CallCounter, WakeupCounter
-from tests.sim.system.cost.workloads import DELAY_S, MQTT_PORT, WORKLOADS
+from tests.sim.system.cost.counter import CallCounter
+from tests.sim.system.cost.events import format_trace
+from tests.sim.system.cost.workloads import DELAY_S, MQTT_PORT, WORKLOADS, send_lone_message
 from tests.sim.system.machine import patch_attributes, unscaled_limits
 from tests.sim.system.seeds import run_seeds
+from tests.sim.system.world import World
 
 
 def fix_timing(machine: Machine) -> None:
@@ -38,8 +40,8 @@ def fix_timing(machine: Machine) -> None:
     patch_attributes(rng, {"uniform": lambda low, high: (low + high) / 2})
 
 
-def measure(names: list[str], seed: int, bug: str) -> dict[str, Profile]:
-    """Run each workload in its own process, with the sizes and thresholds of a real node."""
+def create_machine(seed: int, bug: str) -> Machine:
+    """Simulate a machine with constant delays, and with the sizes and thresholds of a real node."""
     for variable in [variable for variable in os.environ if variable.startswith("MQ_")]:
         del os.environ[variable]
     # The sizes of buffers depend on the memory limit, and the balancer would move the leaders.
@@ -48,18 +50,40 @@ def measure(names: list[str], seed: int, bug: str) -> dict[str, Profile]:
     fix_timing(machine)
     for module, constant, value in unscaled_limits:
         setattr(module, constant, value)
+    return machine
 
-    from tests.sim.system.world import World
+
+def trace_lone_message() -> str:
+    """Return the trace of one message from its publish until all replicas have its acknowledgement."""
+    machine = create_machine(0, "")
+
+    from tests.sim.system.cost.recorder import EventRecorder
+
+    recorder = EventRecorder()
+    with tempfile.TemporaryDirectory(dir=find_disk_folder()) as home:
+        machine[0].run(send_lone_message(World(*machine, Path(home), 0), recorder.recording()))
+    return format_trace(recorder.events)
+
+
+def measure(names: list[str], seed: int, bug: str) -> dict[str, Profile]:
+    """Run each workload in its own process."""
+    machine = create_machine(seed, bug)
+
+    from tests.sim.system.cost.recorder import EventRecorder
 
     def run_workload(index: int, home: Path) -> list[str]:
         machine[2].seed(seed)
         workload = WORKLOADS[names[index]]
-        calls = CallCounter()
-        wakeups = WakeupCounter()
-        counter = wakeups if workload.counts_wakeups else calls
-        units = machine[0].run(workload.run(World(*machine, home, 0), counter.counting()))
-        profile = {key: count / units for key, count in (calls.by_function() + wakeups.by_node()).items()}
-        print(json.dumps(profile), file=results, flush=True)
+        world = World(*machine, home, 0)
+        if workload.counted_events is None:
+            counter = CallCounter()
+            units = machine[0].run(workload.run(world, counter.counting()))
+            counts = counter.by_function()
+        else:
+            recorder = EventRecorder()
+            units = machine[0].run(workload.run(world, recorder.recording()))
+            counts = recorder.count(workload.counted_events)
+        print(json.dumps({key: count / units for key, count in counts.items()}), file=results, flush=True)
         return []
 
     with tempfile.TemporaryFile("a+") as results:
@@ -75,6 +99,7 @@ def main() -> int:
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--update", action="store_true", help="rewrite the baseline")
+    parser.add_argument("--trace", action="store_true", help="print the events of one lone message")
     parser.add_argument("--only", nargs="+", choices=WORKLOADS, help="default: all workloads")
     parser.add_argument("--functions", type=int, default=10, help="number of changed functions to list")
     parser.add_argument("--baseline", type=Path, default=BASELINE_FILE, help="another baseline file")
@@ -83,6 +108,9 @@ def main() -> int:
     options = parser.parse_args()
     if BUILD == "compiled":
         parser.error("calls within the compiled build cannot be counted; run this in the checkout")
+    if options.trace:
+        print(trace_lone_message(), end="", flush=True)
+        os._exit(0)  # The simulated threads never end, and their cleanup needs a running loop.
     names = options.only or list(WORKLOADS)
     if options.update:
         if options.only and options.baseline == BASELINE_FILE:

@@ -1,8 +1,7 @@
-"""Counts the function calls and the wakeups of the product, without those of the simulator and its clients."""
+"""Counts the function calls of the product, without those of the simulator and its clients."""
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -10,12 +9,9 @@ from contextlib import contextmanager
 from cProfile import Profile
 from pathlib import Path
 from types import CodeType
-from typing import Any, Final, TypeGuard
-from unittest.mock import patch
+from typing import Final, TypeGuard
 
 from greenlet import getcurrent, settrace  # type: ignore[import-untyped]  # it has no stubs
-
-from tests.sim.system.loop import owner
 
 PRODUCT_FOLDER: Final = f"{Path(__file__).parents[4]}/brokers/"
 
@@ -67,26 +63,3 @@ class CallCounter:
             module = Path(code.co_filename.removeprefix(PRODUCT_FOLDER).removeprefix("embedded/engine/"))
             counts[f"{module.with_suffix('')}:{code.co_qualname.partition('.<locals>')[0]}"] += count
         return counts
-
-
-class WakeupCounter:
-    """Counts the points in virtual time at which each node runs, on its event loop or in a thread."""
-
-    def __init__(self) -> None:
-        self._wakeups: set[tuple[str, float]] = set()
-
-    @contextmanager
-    def counting(self) -> Iterator[None]:
-        loop = asyncio.get_running_loop()
-        run = asyncio.Handle._run
-
-        def record_and_run(handle: Any) -> None:
-            if process := handle._context.get(owner):
-                self._wakeups.add((process.name, round(loop.time(), 6)))
-            run(handle)
-
-        with patch.object(asyncio.Handle, "_run", record_and_run):
-            yield
-
-    def by_node(self) -> Counter[str]:
-        return Counter(f"(wakeups of {name})" for name, _ in self._wakeups)

@@ -8,11 +8,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
+from operator import itemgetter
 from typing import Final, cast
 
 from brokers.embedded.engine.core.amqp import methods
 from tests.bench.rawclient import body_frames, method, publish_head
 from tests.sim.system.clients import Client
+from tests.sim.system.cost.events import EventType
 from tests.sim.system.mqtt.codec import FIRST_ERROR_REASON, Codec, Type
 from tests.sim.system.world import World
 
@@ -207,6 +209,15 @@ class Traffic:
         queues = await self._declare(count, range(3))
         await asyncio.gather(*(add_pair(leader, name) for leader in queues for name in queues[leader]))
 
+    async def set_up_local_pairs(self, count: int) -> None:
+        """Connect a publisher and a consumer to each queue's leader, as the light load of ``make bench`` does."""
+        queues = await self._declare(count, range(3))
+        for leader, name in sorted(
+            ((node, name) for node in queues for name in queues[node]), key=itemgetter(1)
+        ):
+            await self._add_consumer(leader, [name], 10)
+            await self._add_publisher(leader, "", [name], 1)
+
     async def set_up_fan_out(self, count: int) -> None:
         self._copies = count
         for leader, queues in (await self._declare(count, (1, 2))).items():
@@ -256,6 +267,17 @@ async def _sleep_until(when_s: float) -> None:
     await is_due.wait()
 
 
+async def _start(world: World, set_up: Callable[[Traffic], Awaitable[None]]) -> Traffic:
+    for name in world.names:
+        world.start(name)
+    await world.until(world.is_ready, "all nodes serve clients")
+    traffic = Traffic(world)
+    await set_up(traffic)
+    await world.until(world.is_in_sync, "all replicas are in sync")
+    assert world.loop.now < START_AT_S - 0.5, f"the setup took {world.loop.now:.1f} s; raise START_AT_S"
+    return traffic
+
+
 @dataclass(frozen=True)
 class Workload:
     set_up: Callable[[Traffic], Awaitable[None]]
@@ -263,21 +285,17 @@ class Workload:
     interval_s: float = 0
     idle_s: int = 0
     """If set, this many seconds without traffic are measured after the warm-up, instead of the messages."""
-    counts_wakeups: bool = False
+    counted_events: EventType | None = None
+    """If set, these events are counted instead of the function calls."""
 
     @property
     def unit(self) -> str:
-        return f"{'wakeups' if self.counts_wakeups else 'calls'} per {'second' if self.idle_s else 'message'}"
+        counted = "call" if self.counted_events is None else self.counted_events.value
+        return f"{counted}s per {'second' if self.idle_s else 'message'}"
 
     async def run(self, world: World, measuring: AbstractContextManager[object]) -> int:
         """Run the workload within ``measuring``, after a warm-up. Return the number of messages or idle seconds."""
-        for name in world.names:
-            world.start(name)
-        await world.until(world.is_ready, "all nodes serve clients")
-        traffic = Traffic(world)
-        await self.set_up(traffic)
-        await world.until(world.is_in_sync, "all replicas are in sync")
-        assert world.loop.now < START_AT_S - 0.5, f"the setup took {world.loop.now:.1f} s; raise START_AT_S"
+        traffic = await _start(world, self.set_up)
         await _sleep_until(START_AT_S - 0.5)
         await traffic.transfer(self.messages_per_publisher // 10)
         if self.idle_s:
@@ -291,6 +309,7 @@ class Workload:
 
 
 _eight_queues: Final = partial(Workload, lambda traffic: traffic.set_up_pairs(8), 10)
+_light_load: Final = partial(Workload, lambda traffic: traffic.set_up_local_pairs(8), 10, LONE_INTERVAL_S)
 
 WORKLOADS: Final = {
     "one-queue": Workload(lambda traffic: traffic.set_up_shared_clients(1, window=500), 3000),
@@ -299,6 +318,23 @@ WORKLOADS: Final = {
     "fan-out": Workload(lambda traffic: traffic.set_up_fan_out(20), 25),
     "mqtt-qos1": Workload(lambda traffic: traffic.set_up_mqtt(5), 200),
     "lone-message": _eight_queues(interval_s=LONE_INTERVAL_S),
+    "light-load": _light_load(),
+    "light-load-wakeups": _light_load(counted_events=EventType.WAKEUP),
+    "light-load-syncs": _light_load(counted_events=EventType.SYNC),
     "idle": _eight_queues(idle_s=10),
-    "idle-wakeups": _eight_queues(idle_s=10, counts_wakeups=True),
+    "idle-wakeups": _eight_queues(idle_s=10, counted_events=EventType.WAKEUP),
 }
+
+
+async def send_lone_message(world: World, recording: AbstractContextManager[object]) -> None:
+    """Send one message within ``recording``, which lasts until the nodes have exchanged their next heartbeats.
+
+    An earlier message has just done the work that is due only once a second.
+    """
+    traffic = await _start(world, lambda traffic: traffic.set_up_local_pairs(1))
+    await _sleep_until(START_AT_S - 0.1)
+    await traffic.transfer(1)
+    await _sleep_until(START_AT_S + 0.15)
+    with recording:
+        await traffic.transfer(1)
+        await _sleep_until(START_AT_S + 0.39)
