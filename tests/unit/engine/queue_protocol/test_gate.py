@@ -10,7 +10,8 @@ import pytest
 from brokers.embedded.engine.core.amqp.errors import AmqpError
 from brokers.embedded.engine.core.metadata.policies import Policy, merge_policies
 from brokers.embedded.engine.core.queue.arguments import check_queue_arguments
-from brokers.embedded.engine.core.queue.settings import NO_GATE_RULES, resolve_settings
+from brokers.embedded.engine.core.queue.breaker import FailureWindow
+from brokers.embedded.engine.core.queue.settings import NO_GATE_RULES, BreakerRules, resolve_settings
 from brokers.embedded.engine.core.queue_protocol import messages as m
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
 from brokers.embedded.engine.core.queue_protocol.recorder import ConsumerIdentity, encode_identity
@@ -122,6 +123,16 @@ def test_stricter_of_policy_and_operator_policy_applies(is_operator_stricter: bo
     rules = resolve_settings({"x-delivery-rate": 7}, "classic", merged).gate
     assert rules.is_paused is True
     assert rules.rate == 0.5
+
+
+@pytest.mark.parametrize(("positions", "opens"), [([0, 0, 1, 1, 2, 2, 3, 3], True), ([0] * 20, False)])
+def test_retries_do_not_keep_a_small_window_below_its_minimum(positions: list[int], opens: bool) -> None:
+    window = FailureWindow(BreakerRules(threshold=50, window=4, min_deliveries=4))
+    verdicts = []
+    for position in positions:
+        window.record([(position, position + 1)], is_success=False)
+        verdicts.append(window.should_open())
+    assert any(verdicts) == opens
 
 
 def test_plain_queue_has_no_gate_state() -> None:

@@ -75,7 +75,9 @@ class FailureWindow:
         self._total += latest.total
         self._failed += latest.failed
         self._failures_by_position.update(latest.positions)
-        while self._total - self._batches[0].total >= rules.window:
+        # Repeats that do not count must not keep a small window below the minimum permanently.
+        size = max(rules.window, rules.min_deliveries + min(self._count_repeats(), rules.window))
+        while self._total - self._batches[0].total >= size:
             self._forget_batch(self._batches.popleft())
         if self._failed * 100 <= rules.threshold * self._total:
             return False
@@ -90,9 +92,12 @@ class FailureWindow:
             if not self._failures_by_position[position]:
                 del self._failures_by_position[position]
 
+    def _count_repeats(self) -> int:
+        return max(self._failures_by_position.values(), default=1) - 1
+
     def _count_outcomes(self) -> tuple[int, int]:
         """Count (failed, total) deliveries. The message that failed most often counts once: it may be poison."""
-        repeats = max(self._failures_by_position.values(), default=1) - 1
+        repeats = self._count_repeats()
         return self._failed - repeats, self._total - repeats
 
     @property
