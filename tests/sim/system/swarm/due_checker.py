@@ -137,7 +137,12 @@ class DueChecker:
         """Return whether the queue had both a revocation and its task while it withheld that task."""
         checker = self._checker
         stored_at = change.committed
-        if self._is_healthy(change.start, change.start + MAX_DELAY_S):
+        # An alarm blocks the broadcast like any publish, so no worker gets the revocation either.
+        is_blocked = any(
+            fault.name == "memory-alarm" and fault.start <= change.start <= fault.end + MAX_DELAY_S
+            for fault in checker.faults
+        )
+        if self._is_healthy(change.start, change.start + MAX_DELAY_S) and not is_blocked:
             stored_at = min(stored_at, change.start + MAX_DELAY_S)
         met_at = max(stored_at, message.confirmed)
         # A change of the due header drops the revocations whose tasks have not been found yet.
