@@ -116,13 +116,16 @@ class Node:
     def _tick(self, boot: int) -> None:
         if not self.up or self.boot != boot:
             return
-        is_due = self.multi.has_deferred_work() or self.multi.next_deadline() <= self.world.clock.now
+        multi = self.multi
+        is_pending = multi.has_pending_elections() or multi.is_awaiting_quorum()
+        is_due = is_pending or multi.next_deadline() <= self.world.clock.now
         if is_due and not self.paused:
             self._tick_now()
         self.world.clock.after(self.rng.uniform(0.018, 0.022), self._tick, boot)
 
     def _tick_now(self) -> None:
         self.multi.tick(self.world.clock.now)
+        self.multi.send_deferred_entries()
         self.schedule_turn()
 
     def deliver(self, peer: int, message: Message) -> None:

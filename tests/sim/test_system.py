@@ -184,7 +184,7 @@ def test_two_sites_keep_their_guarantees_under_any_command(features: str, seed: 
 @pytest.mark.parametrize(
     ("bug", "scenario", "seed", "violated"),
     [
-        ("standby_does_not_defer_settlements", "moved-messages", 0, "recovery-point"),
+        ("standby_does_not_defer_settlements", "moved-messages", 5, "recovery-point"),
         ("standby_does_not_defer_settlements", "moved-messages", 3, "recovery-point"),
         ("standby_does_not_defer_settlements", "moved-messages", 4, "recovery-point"),
         ("standby_does_not_defer_settlements", "lagging-queue", 0, "recovery-point"),

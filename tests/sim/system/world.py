@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from brokers.embedded.engine.config import ClusterConfig
+from tests.sim.system.deadlines import check_deadlines_after_turns
 from tests.sim.system.loop import Loop, Process, T, owner
 from tests.sim.system.network import Network
 
@@ -80,6 +81,7 @@ class World:
         self.apis: dict[str, NodeApi] = {}
         self.errors = ErrorCollector()
         self.notes: list[str] = []
+        self.checks_deadlines = True
         rng.random()  # Without this draw, every regression seed would give another run.
 
     def note(self, event: str) -> None:
@@ -123,6 +125,8 @@ class World:
         except LogFull:  # a new disk is full; retry as the supervisor would
             self.loop.call_later(1, self._boot, name)
             return
+        if self.checks_deadlines:
+            check_deadlines_after_turns(node.scheduler, lambda text: self._failed(name, Violation(text)))
         api = self.apis[name] = node.api
         self.loop.create_task(api.run())
         self.loop.create_task(node.start())

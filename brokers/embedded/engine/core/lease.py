@@ -35,7 +35,7 @@ The first topology change after a node fails is delayed by up to this long.
 """
 RENEW_INTERVAL_S: Final = 0.2
 MIN_REMAINING_S: Final = 0.7
-"""While more of the lease remains, its renewal can wait for the node's next heartbeat."""
+"""If more of the lease remained after its last renewal, the next one can wait for the node's heartbeat."""
 DRIFT_FACTOR: Final = 1.05
 """A node assumes that a lease it grants lasts longer by this factor, in case its clock is faster than the peer's.
 """
@@ -122,6 +122,8 @@ class TopologyLease:
         self._clock = clock
         self._log_status = log_status
         self._members = members
+        self.reschedule: Callable[[], None] = lambda: None
+        """Called when ``due_in`` has become shorter."""
         self.voters: tuple[int, ...] = ()
         """The voters of the metadata group."""
         self._peers: dict[int, None] = {}
@@ -203,6 +205,7 @@ class TopologyLease:
 
     def renew_soon(self) -> None:
         self._renew_at = 0.0
+        self.reschedule()
 
     def request_grant_reports(self) -> None:
         """Ask the peers for their unexpired grants. ``may_be_held_by`` evaluates the replies."""
@@ -222,7 +225,7 @@ class TopologyLease:
         its peers.
         """
         self._is_active = True
-        self._renew_at = 0.0
+        self.renew_soon()
         self.tick()
         # The peers learn from these grants that this node can serve.
         renewals, self._unanswered_renewals = self._unanswered_renewals, {}
@@ -262,7 +265,8 @@ class TopologyLease:
         now = self._clock()
         if self._barrier is not None or now >= self._expires_at:
             return 0.0
-        can_wait = self._expires_at - now > MIN_REMAINING_S
+        renewed_at = self._renew_at - RENEW_INTERVAL_S
+        can_wait = self._expires_at - renewed_at > MIN_REMAINING_S
         return self._renew_at - now + (RENEW_INTERVAL_S / 2 if can_wait else 0.0)
 
     def tick(self) -> None:
@@ -469,6 +473,7 @@ class TopologyLease:
 
     def _start_barrier(self, waiters: list[Callable[[], None]], *, expects_reports: bool = False) -> None:
         now = self._clock()
+        self.reschedule()
         self._barrier_count += 1
         self._barrier = barrier = _Barrier(self._barrier_count, self._applied, waiters)
         barrier.expiries[self._me] = self._outstanding_grants(now)

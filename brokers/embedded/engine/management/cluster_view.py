@@ -117,7 +117,7 @@ class ClusterRows(Component):
         super().__init__(cluster, messaging)
         self._statistics = statistics
         self._queue_rows = queue_rows
-        self._reports = Reports(self._peers, self._queue_rows)
+        self._reports = Reports(self._peers, self._queue_rows, self._scheduler)
         self.budget = TimeBudget(MAX_CPU_FRACTION, self._scheduler.now)
         self.usage = statistics.usage
         self.version = 1

@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.metadata.placement import BUSY_NODE_WRITE_LATE
 from brokers.embedded.engine.management.queue_stats import QueueRows
 from brokers.embedded.engine.node.cluster.notices import Notice, StatisticsReport, send_notice
 from brokers.embedded.engine.node.cluster.peers import JSON, PeerConnection, Peers
+from brokers.embedded.engine.node.scheduler import Scheduler
 
 SYNC_BATCH_SIZE = 250
 """Number of queue rows per report in the initial sync with a newly connected peer."""
@@ -59,7 +60,8 @@ def _has_disk_space_changed(old: Node, new: Node) -> bool:
 class Reports:
     """Sends this node's statistics, and those of the queues that it leads, to its peers."""
 
-    def __init__(self, peers: Peers, rows: QueueRows) -> None:
+    def __init__(self, peers: Peers, rows: QueueRows, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
         self._peers = peers
         self._rows = rows
         self._synced_connections: dict[int, PeerConnection] = {}
@@ -110,7 +112,9 @@ class Reports:
                 self._sync_tasks.add(task)
                 task.add_done_callback(self._sync_tasks.discard)
         self._synced_connections = connections
-        peers.flush()
+        # A periodic report coincides with a heartbeat, whose turn then writes both at once.
+        if not self._scheduler.is_scheduled:
+            peers.flush()
 
     def send_measurements(self, me: int, limit: int) -> None:
         """Pass up to ``limit`` histograms that the node ``me`` has measured on to the queues' leaders."""

@@ -3,6 +3,7 @@
 A component registers its own work here, so the node's loop has no list of components. See decision 0117.
 A *full tick* runs all of that work. It happens with each heartbeat, and up to every ``TICK_S`` on a busy node.
 In between, the node sleeps until a component's deadline, and then runs only the work that is due (decision 0155).
+The deadlines are stored, and most components report a change, so a turn need not ask them all (decision 0173).
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ class Phase(Enum):
     """Blocks and unblocks publishers."""
     RAFT = auto()
     """Detects silent peers and event loop stalls, so that a leader knows it may be deposed before it runs."""
+    SPARE_FOLLOWERS = auto()
+    """Sends the followers that no quorum needs their entries. Unlike Raft's timers, it skips most ticks."""
     QUEUES = auto()
     REQUESTS = auto()
     """Resends and times out requests, so that a client gets an error before it is disconnected."""
@@ -70,8 +73,8 @@ async def sleep_aligned(interval_s: float) -> None:
     await asyncio.sleep(next_multiple(now, interval_s) + TIMER_SLACK_S - now)
 
 
-class _TickWork:
-    """The arguments of one call of ``Scheduler.on_tick``."""
+class TickWork:
+    """The work of one component in a tick, and its deadline. See ``Scheduler.on_tick`` for the arguments."""
 
     def __init__(
         self,
@@ -79,11 +82,26 @@ class _TickWork:
         callbacks: Iterable[Callable[[], None]],
         is_pending: Callable[[], object] | None,
         due_in: Callable[[], float] | None,
+        outdated: dict[TickWork, None],
     ) -> None:
         self.phase = phase
         self.callbacks = callbacks
         self.is_pending = is_pending
         self.due_in = due_in
+        self.due_at = inf
+        """The loop time at which the work needs a tick, as of the last ``update``."""
+        self._outdated = outdated
+
+    def reschedule(self) -> None:
+        """Have the deadline updated at the end of the current or next turn."""
+        self._outdated[self] = None
+
+    def update(self, now: float) -> None:
+        due_at = inf if self.due_in is None else now + self.due_in() + TIMER_SLACK_S
+        if self.is_pending is not None and self.is_pending():
+            # Work that stays pending keeps its deadline, or frequent changes would postpone it forever.
+            due_at = min(due_at, self.due_at, now + TICK_S)
+        self.due_at = due_at
 
     def is_due(self) -> bool:
         if self.phase in _PHASES_OF_EVERY_TICK or (self.is_pending is not None and self.is_pending()):
@@ -96,6 +114,8 @@ class Scheduler:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, turn: Callable[[], None]) -> None:
         self.loop = loop
+        self.now: Callable[[], float] = loop.time
+        """Returns the loop's monotonic time in seconds."""
         self.running_time = RunningTime(loop.time())
         self.failed: asyncio.Future[Exception] = loop.create_future()
         """Resolves with the first fatal error."""
@@ -114,20 +134,26 @@ class Scheduler:
         self._turn = turn
         self._work_sources: list[Callable[[], object]] = [lambda: self.slice.deferred_count]
         self._next_warning_at = self._collection_started_at = 0.0
-        self._tick_work: list[_TickWork] = []
+        self._tick_work: list[TickWork] = []
+        self._timed_work: list[TickWork] = []
+        """The work that can need a tick before the next full one."""
+        self._polled_work: list[TickWork] = []
+        self._outdated_work: dict[TickWork, None] = {}
+        self._deadline = inf
+        """The earliest ``due_at`` of all work."""
         self._slow_check_at = next_multiple(loop.time(), SLOW_CHECK_INTERVAL_S)
         self._timer: asyncio.TimerHandle | None = None
         self._context = copy_context()
         """Ticks must not inherit the context variables of the call that has caused a turn."""
         self._tick_at = -inf
         """The time of the next tick. It is ``inf`` until a turn has planned it, and ``-inf`` while stopped."""
+        self._planned_for: float | None = None
+        """The deadline from which ``_tick_at`` was derived."""
         self._heartbeat_at = 0.0
         self._is_tick_requested = False
         self._cpu_time = self._full_tick_cpu_time = time.thread_time()
-
-    def now(self) -> float:
-        """Return the loop's monotonic time in seconds."""
-        return self.loop.time()
+        self._cpu_check_at = 0.0
+        """Before this loop time, the node cannot have used ``TICK_S`` of CPU time since its last full tick."""
 
     # -- turns ----------------------------------------------------------------------------------------
 
@@ -145,10 +171,10 @@ class Scheduler:
         self._work_sources.append(has_work)
 
     def end_turn(self) -> None:
-        """Schedule the next turn if this one has left any work, and the next tick if it is due sooner now."""
+        """Schedule the next turn if this one has left any work, and move the next tick to the first deadline."""
         self.is_scheduled = False
-        now = self.loop.time()
-        if self._tick_at > now + TICK_S + TIMER_SLACK_S:
+        now = self.now()
+        if self._outdated_work or self._tick_at > now + TICK_S + TIMER_SLACK_S:
             self._plan_tick(now)
         for has_work in self._work_sources:
             if has_work():
@@ -167,10 +193,41 @@ class Scheduler:
         """Call ``callbacks`` in order in ``phase`` of each full tick. A turn follows each tick.
 
         They also run every ``TICK_S`` while ``is_pending()`` is true, and after the seconds that ``due_in()``
-        returns. Both are evaluated after turns, so they must be cheap.
+        returns. Both are evaluated after every turn. Use ``on_deadline`` unless any message can change them.
         """
-        self._tick_work.append(_TickWork(phase, callbacks, is_pending, due_in))
-        self._tick_work.sort(key=lambda work: work.phase.value)
+        work = self._add_work(phase, callbacks, is_pending, due_in)
+        if is_pending is not None or due_in is not None:
+            self._timed_work.append(work)
+            self._polled_work.append(work)
+
+    def on_deadline(
+        self,
+        phase: Phase,
+        *callbacks: Callable[[], None],
+        is_pending: Callable[[], object] | None = None,
+        due_in: Callable[[], float] | None = None,
+    ) -> Callable[[], None]:
+        """Register work like ``on_tick``, but evaluate its conditions only after ticks and on request.
+
+        Return the function that makes this request. Call it when the work may have become due sooner, except in a
+        tick. The simulator checks for a missing call, which would delay the work until the next full tick.
+        """
+        work = self._add_work(phase, callbacks, is_pending, due_in)
+        self._timed_work.append(work)
+        return work.reschedule
+
+    def _add_work(
+        self,
+        phase: Phase,
+        callbacks: Iterable[Callable[[], None]],
+        is_pending: Callable[[], object] | None,
+        due_in: Callable[[], float] | None,
+    ) -> TickWork:
+        work = TickWork(phase, callbacks, is_pending, due_in, self._outdated_work)
+        self._tick_work.append(work)
+        self._tick_work.sort(key=lambda other: other.phase.value)
+        work.reschedule()
+        return work
 
     def request_tick(self) -> None:
         """Run a full tick within ``TICK_S``. Use this after a rare event on which any component may wait."""
@@ -180,6 +237,7 @@ class Scheduler:
     async def run_ticks(self) -> None:
         """Tick until canceled."""
         self._tick_at = inf
+        self._planned_for = None
         self.last_tick_at = self.now()
         self._cpu_time = time.thread_time()
         self.request_tick()
@@ -190,34 +248,56 @@ class Scheduler:
             if self._timer is not None:
                 self._timer.cancel()
 
-    def _needs_full_tick(self) -> bool:
-        return self._is_tick_requested or time.thread_time() - self._full_tick_cpu_time >= TICK_S
+    def _needs_full_tick(self, now: float) -> bool:
+        # Reading the CPU time is a system call, and it cannot advance faster than the loop time.
+        if not self._is_tick_requested and now >= self._cpu_check_at:
+            remaining_s = TICK_S - (time.thread_time() - self._full_tick_cpu_time)
+            self._cpu_check_at = now + remaining_s
+            self._is_tick_requested = remaining_s <= 0
+        return self._is_tick_requested
 
     def _plan_tick(self, now: float) -> None:
-        delay_s = 0.0 if self._needs_full_tick() else inf
-        for work in self._tick_work:
-            if delay_s <= TICK_S:
-                break
-            if work.is_pending is not None and work.is_pending():
-                delay_s = TICK_S
-            elif work.due_in is not None:
-                delay_s = min(delay_s, work.due_in() + TIMER_SLACK_S)
-        tick_at = max(now, min(max(now + delay_s, self.last_tick_at + TICK_S), self._heartbeat_at))
-        if tick_at < self._tick_at - 2 * TIMER_SLACK_S:
+        if self._tick_at == -inf:
+            return
+        due_at = now if self._needs_full_tick(now) else self._find_deadline(now)
+        if due_at == self._planned_for:
+            return
+        self._planned_for = due_at
+        tick_at = min(max(due_at, self.last_tick_at + TICK_S), self._heartbeat_at)
+        is_sooner = max(now, tick_at) < self._tick_at - 2 * TIMER_SLACK_S
+        # A tick that is only a little early does no harm, but one whose work has gone would be a needless wakeup.
+        is_needless = tick_at > max(now, self._tick_at) + TICK_S / 2
+        if is_sooner or is_needless:
             if self._timer is not None:
                 self._timer.cancel()
-            self._tick_at = tick_at
-            self._timer = self.loop.call_at(tick_at, self._on_timer, context=self._context)
+            self._tick_at = max(now, tick_at)
+            self._timer = self.loop.call_at(self._tick_at, self._on_timer, context=self._context)
+
+    def _find_deadline(self, now: float) -> float:
+        """Return the loop time at which the first work is due."""
+        outdated = self._outdated_work
+        for work in self._polled_work:
+            if (work.is_pending is not None and work.is_pending()) or (
+                work.due_in is not None and now + work.due_in() < work.due_at - 2 * TIMER_SLACK_S
+            ):
+                outdated[work] = None
+        if outdated:
+            for work in outdated:
+                work.update(now)
+            outdated.clear()
+            self._deadline = min([work.due_at for work in self._timed_work], default=inf)
+        return self._deadline
 
     def _on_timer(self) -> None:
         now = self.loop.time()
         previous_cpu_time = self._cpu_time
-        is_full = self._tick_at >= self._heartbeat_at - 2 * TIMER_SLACK_S or self._needs_full_tick()
+        is_full = self._tick_at >= self._heartbeat_at - 2 * TIMER_SLACK_S or self._needs_full_tick(now)
         planned_at = min(self._tick_at, self._heartbeat_at or now)
         self.tick_delay = now - planned_at
         self.tick_interval = max(0.0, planned_at - self.last_tick_at)
         self._timer = None
         self._tick_at = inf
+        self._planned_for = None
         self._cpu_time = time.thread_time()
         self.last_tick_at = now
         # A stall between two distant ticks delays neither of them.
@@ -272,6 +352,10 @@ class Scheduler:
                     # Work that has used up its time step has more to do.
                     self._is_tick_requested |= ended_at - started_at >= STEP_S - TIMER_SLACK_S
                     started_at = ended_at
+        # The work of one component can start or end that of any other.
+        for work in self._timed_work:
+            work.due_at = inf
+            self._outdated_work[work] = None
         self.wake()
 
     # -- fatal errors ---------------------------------------------------------------------------------
@@ -347,7 +431,9 @@ class RecurringCheck(Generic[Item]):
         Emptying a plain ``dict`` from the front would take quadratic time.
         """
         self._next_slot = int(self._running_time() / TICK_S)
-        scheduler.on_tick(phase, self._run_due, due_in=self._due_in if is_punctual else None)
+        self._reschedule = scheduler.on_deadline(
+            phase, self._run_due, due_in=self._due_in if is_punctual else None
+        )
 
     def add(self, item: Item, delay_s: float | None = None) -> None:
         """Set the deadline of ``item`` to ``delay_s`` from now. The default is one interval."""
@@ -356,6 +442,7 @@ class RecurringCheck(Generic[Item]):
         slot = self._slot_of[item] = int(deadline / TICK_S) + 1
         if slot not in self._slots:
             self._slots[slot] = OrderedDict()
+            self._reschedule()
         self._slots[slot][item] = None
 
     def discard(self, item: Item) -> None:

@@ -62,14 +62,16 @@ class LogSettings:
     bytes, and 322 us instead of 357 us for 100 KB. A full disk is also detected at the start of a segment
     instead of in the middle.
     """
-    sync_mark_delay_s: float = 0.2
+    sync_mark_delay_s: float = 0.3
     """Idle time after which the writer appends an empty batch to prove that the last one was synced (see
-    ``scan``). Until then, the sync marker and the copy file prove it, unless the power fails.
+    ``scan``). Until then, the sync marker and the copy file prove it, unless the power fails. It exceeds the
+    interval at which a spare follower gets its entries, each batch of which is the same proof.
     """
-    copy_interval_s: float = 0.02
-    """Minimum time between writes to a segment's copy file, and so the longest time that a copy is delayed."""
+    max_uncopied_records: int = 64
+    max_uncopied_bytes: int = MIB
+    """The copy file is written when this many records or bytes wait, with a sync mark, and before its sync."""
     copy_sync_interval_s: float = 1.0
-    """Time within which the items in a segment's copy file are synced (see ``copies``)."""
+    """Time within which a record's copy is written and synced (see ``copies``)."""
     disk_full_retry_s: float = 0.5
     """Interval between write attempts while the disk is full."""
     open_segments: int = 64

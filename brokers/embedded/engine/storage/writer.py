@@ -109,7 +109,8 @@ class Writer:
         self._refill_at = 0.0
         self._batches_to_copy: list[Batch] = []
         """Synced batches that the segment's copy file lacks. They are collected, to save system calls."""
-        self._write_copies_at = 0.0
+        self._uncopied_records = 0
+        self._uncopied_bytes = 0
         self._sync_copies_at = inf
         """The time at which the copy file must be synced, or infinity if it is synced."""
         self._activate_segment(recovered.unfinished or self._create_segment())
@@ -180,8 +181,6 @@ class Writer:
                     self._commit(batch)
                 elif time.monotonic() >= self._sync_mark_at:
                     self._write_sync_mark()
-                else:
-                    self._write_copies()
                 if time.monotonic() >= self._sync_copies_at:
                     self._sync_copies()
                 if self._catalog.needs_reclaim:
@@ -251,8 +250,6 @@ class Writer:
         """Return the seconds until an idle writer has background work, or None if it has none."""
         now = time.monotonic()
         due = min(self._sync_mark_at, self._sync_copies_at)
-        if self._batches_to_copy:
-            due = min(due, self._write_copies_at)
         if not self.deleted_files.is_empty:
             due = min(due, now + STEP_INTERVAL_S)
         if self._reserve.is_incomplete:
@@ -307,9 +304,7 @@ class Writer:
             self._segment.size = written.end
             self._catalog.on_batch_written(self._segment, self._table, written.placed_items)
         self._sync_mark_at = now + self._settings.sync_mark_delay_s
-        self._batches_to_copy.append(written)
-        if now >= self._write_copies_at:
-            self._write_copies()
+        self._copy_later(written, size, now)
         # The event loop is woken last: from then on, each system call here would pass the GIL back and forth.
         if token is not None:
             self._on_synced(token)
@@ -317,15 +312,25 @@ class Writer:
             if request.on_durable is not None:
                 request.on_durable()
 
+    def _copy_later(self, batch: Batch, size: int, now: float) -> None:
+        settings = self._settings
+        self._batches_to_copy.append(batch)
+        self._uncopied_records += len(batch.headers)
+        self._uncopied_bytes += size
+        if self._sync_copies_at == inf:
+            self._sync_copies_at = now + settings.copy_sync_interval_s
+        if (
+            self._uncopied_records >= settings.max_uncopied_records
+            or self._uncopied_bytes >= settings.max_uncopied_bytes
+        ):
+            self._write_copies()
+
     def _write_copies(self) -> None:
-        if not self._batches_to_copy:
-            return
-        buffers = [buffer for batch in self._batches_to_copy for buffer in pack_batch_copies(batch)]
-        now = time.monotonic()
-        self._copy_file.append(buffers, sync=False)
-        self._batches_to_copy = []
-        self._write_copies_at = now + self._settings.copy_interval_s
-        self._sync_copies_at = min(self._sync_copies_at, now + self._settings.copy_sync_interval_s)
+        if self._batches_to_copy:
+            buffers = [buffer for batch in self._batches_to_copy for buffer in pack_batch_copies(batch)]
+            self._copy_file.append(buffers, sync=False)
+            self._batches_to_copy = []
+            self._uncopied_records = self._uncopied_bytes = 0
 
     def _sync_copies(self) -> None:
         self._write_copies()
@@ -350,7 +355,7 @@ class Writer:
         self._disk.sync(self._handle.fd, self._segment.path)
         with self._lock:
             self._segment.size = written.end
-        self._batches_to_copy.append(written)
+        self._copy_later(written, 0, time.monotonic())
         self._write_copies()
 
     def _write(self, items: list[Item]) -> Batch:

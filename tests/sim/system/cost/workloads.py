@@ -29,6 +29,8 @@ LONE_INTERVAL_S: Final = 41 * DELAY_S
 """About 25 messages per second."""
 IDLE_AFTER_S: Final = 10
 """The time after the last message from which the nodes count as idle."""
+TAIL_S: Final = 0.3
+"""The acks and a spare follower's work, which can wait for a heartbeat, also belong to the messages."""
 PUBLISHER_PHASES: Final = 3
 """Publishers start in this many groups, so that one turn of a node does not serve all of them."""
 
@@ -256,7 +258,7 @@ class Traffic:
         ):
             assert self._world.loop.now < deadline_s, f"{self._delivered} of {deliveries} deliveries arrived"
             await asyncio.sleep(DELAY_S)
-        await asyncio.sleep(0.1)  # The acks and the followers' work also belong to these messages.
+        await asyncio.sleep(TAIL_S)
         assert self._delivered == deliveries, f"{self._delivered} deliveries instead of {deliveries}"
         return count * len(self._publishers)
 
@@ -268,6 +270,7 @@ async def _sleep_until(when_s: float) -> None:
 
 
 async def _start(world: World, set_up: Callable[[Traffic], Awaitable[None]]) -> Traffic:
+    world.checks_deadlines = False  # The check calls the product, and would be counted.
     for name in world.names:
         world.start(name)
     await world.until(world.is_ready, "all nodes serve clients")
@@ -334,7 +337,6 @@ async def send_lone_message(world: World, recording: AbstractContextManager[obje
     traffic = await _start(world, lambda traffic: traffic.set_up_local_pairs(1))
     await _sleep_until(START_AT_S - 0.1)
     await traffic.transfer(1)
-    await _sleep_until(START_AT_S + 0.15)
+    await _sleep_until(START_AT_S + 0.2)
     with recording:
         await traffic.transfer(1)
-        await _sleep_until(START_AT_S + 0.39)

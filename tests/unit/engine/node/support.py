@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import fields
 from types import SimpleNamespace
 from typing import TypeVar
+from unittest.mock import Mock
 
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
@@ -20,9 +21,7 @@ def assemble(component: Callable[..., Component], **collaborators: object) -> Co
 
     An omitted one has no attributes, so using it fails. The default scheduler never runs the registered work.
     """
-    collaborators.setdefault(
-        "scheduler", SimpleNamespace(on_tick=lambda phase, *callbacks, **conditions: None)
-    )
+    collaborators.setdefault("scheduler", SimpleNamespace(on_tick=Mock(), on_deadline=Mock()))
 
     def argument(name: str) -> object:
         if name in LAYERS:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import MagicMock
@@ -16,7 +15,7 @@ DISTANT_MS = 10**9
 
 def test_a_distant_deadline_does_not_pile_up_behind_near_ones() -> None:
     record = SimpleNamespace(next_due=NEVER)
-    registry = MagicMock(records=defaultdict(lambda: record), replicas={})
+    registry = MagicMock(records={GROUP: record}, replicas={})
     registry.has_outdated_settings.return_value = False
     cluster = MagicMock()
     leaders = Leaders(cluster, registry, send=MagicMock(), on_started=MagicMock(), on_stopped=MagicMock())

@@ -29,6 +29,7 @@ def replication(tmp_path: Path) -> Iterator[Replication]:
         sync_marker,
         peer_ids=[2, 3],
         wake=lambda: None,
+        reschedule=lambda: None,
         on_failure=lambda error: pytest.fail(repr(error)),
     )
     yield replication

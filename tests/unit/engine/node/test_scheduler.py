@@ -81,6 +81,7 @@ def run_timers(scheduler: VirtualScheduler, seconds: float) -> int:
     """Run the ticks that the scheduler plans for the next ``seconds``, and return their number."""
     end = scheduler.time + seconds
     scheduler._tick_at = inf
+    scheduler._planned_for = None
     for tick_count in range(1000):
         scheduler.end_turn()
         due, on_timer = scheduler.fake_loop.call_at.call_args.args
@@ -123,6 +124,34 @@ def test_pending_work_runs_in_every_tick_until_it_is_done(idle: VirtualScheduler
     assert run_timers(idle, 3.5 * TICK_S) == 3
     assert run_timers(idle, 0.1) == 0
     assert work.call_count == 3
+
+
+def test_reported_deadlines_are_not_polled_after_each_turn(idle: VirtualScheduler) -> None:
+    idle.on_deadline(Phase.QUEUES, Mock(), is_pending=(is_pending := Mock(return_value=False)))
+    for _ in range(10):
+        idle.end_turn()
+    assert is_pending.call_count == 1
+
+
+def test_work_that_has_gone_causes_no_tick(idle: VirtualScheduler) -> None:
+    pending = [True]
+    reschedule = idle.on_deadline(Phase.QUEUES, Mock(), is_pending=lambda: pending)
+    idle.end_turn()
+    assert idle.fake_loop.call_at.call_args.args[0] == pytest.approx(idle.time + TICK_S)
+    pending.clear()
+    reschedule()
+    idle.end_turn()
+    assert idle.fake_loop.call_at.call_args.args[0] == pytest.approx(0.25, abs=0.002)
+
+
+def test_frequent_changes_do_not_postpone_pending_work(idle: VirtualScheduler) -> None:
+    reschedule = idle.on_deadline(Phase.QUEUES, Mock(), is_pending=lambda: True)
+    due_at = idle.time + TICK_S
+    for _ in range(4):
+        reschedule()
+        idle.end_turn()
+        idle.time += TICK_S / 4
+    assert idle.fake_loop.call_at.call_args.args[0] == pytest.approx(due_at)
 
 
 @pytest.mark.parametrize("is_busy", [False, True])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from brokers.embedded.engine.core.client import Outcome
 from brokers.embedded.engine.core.queue import entries
 from brokers.embedded.engine.core.queue_protocol import messages as m
-from brokers.embedded.engine.core.queue_protocol.settlements import ACK_INTERVAL_MS
+from brokers.embedded.engine.core.queue_protocol.settlements import ACK_INTERVAL_MS, ACK_PAUSE_MS
 from tests.unit.engine.queue_protocol.test_requests import SteppedQueue
 
 GET_COUNT = 20
@@ -65,10 +65,18 @@ def test_settlements_wait_for_the_in_flight_entry() -> None:
 
 def test_later_settlements_do_not_postpone_the_oldest_one() -> None:
     turns = primed_queue()
-    for number, now in enumerate((1015, 1025), 1):
+    first_at = turns.now + 15
+    for number, now in enumerate((first_at, first_at + 10), 1):
         turns.now = now
         get_and_ack(turns, number)
-        assert turns.leader.due == 1015 + ACK_INTERVAL_MS
+        assert turns.leader.due == first_at + ACK_INTERVAL_MS
+
+
+def test_a_settlement_after_a_pause_does_not_wait() -> None:
+    turns = primed_queue()
+    turns.now += ACK_PAUSE_MS
+    get_and_ack(turns, 1)
+    assert not turns.leader.settlements.pending
 
 
 def test_due_settlements_are_written_together_with_other_entries() -> None:

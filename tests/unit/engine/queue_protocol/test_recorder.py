@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.queue.state import QueueState
 from brokers.embedded.engine.core.queue_protocol.recorder import (
     FULL_JOURNAL_INTERVAL_MS,
     JOURNAL_INTERVAL_MS,
+    PIGGYBACK_INTERVAL_MS,
     Coalescer,
     ConsumerIdentity,
     Recorder,
@@ -118,15 +119,15 @@ def test_journal_is_written_once_per_second_and_never_empty() -> None:
     assert recorder.pending(20_000) == []
 
 
-def test_journal_is_piggybacked_on_other_entries_once_per_second() -> None:
+def test_journal_is_piggybacked_on_other_entries_before_it_is_due() -> None:
     recorder = Recorder(QueueState(), UnjournaledEvents())
     recorder.record_run(MessageEvent.DELIVERED, CONSUMER_1, 0, 1)
     assert recorder.take(5000) is None
     assert recorder.take(5001, piggyback=True) is not None
     recorder.applied()
     recorder.record_run(MessageEvent.DELIVERED, CONSUMER_1, 1, 2)
-    assert recorder.take(5000 + JOURNAL_INTERVAL_MS, piggyback=True) is None
-    assert recorder.take(5001 + JOURNAL_INTERVAL_MS, piggyback=True) is not None
+    assert recorder.take(5000 + PIGGYBACK_INTERVAL_MS, piggyback=True) is None
+    assert recorder.take(5001 + PIGGYBACK_INTERVAL_MS, piggyback=True) is not None
     recorder.applied()
     assert recorder.take(5002 + 9 * JOURNAL_INTERVAL_MS, piggyback=True) is None, (
         "no journal is expected without new events"

@@ -95,6 +95,7 @@ class RaftCluster:
             self.now += 0.01
             for member in self.members.values():
                 member.multi.tick(self.now)
+                member.multi.send_deferred_entries()
             self.settle()
 
     def isolate(self, node: int) -> None:

@@ -1,4 +1,4 @@
-"""A follower that the quorum does not need gets its entries once per tick."""
+"""A follower that the quorum does not need gets its entries in batches."""
 
 from __future__ import annotations
 
@@ -51,6 +51,37 @@ def test_quorum_commits_at_once_and_the_others_catch_up_on_the_next_tick(
     assert [lag for lag in lags(cluster).values() if lag] == [5] * spare_count
     tick(cluster)
     assert not any(lags(cluster).values())
+
+
+def test_only_an_uncommitted_entry_needs_an_early_tick() -> None:
+    cluster = busy_cluster()
+    propose(cluster)
+    assert not cluster[1].multi.is_awaiting_quorum()
+    needed = next(node for node, lag in lags(cluster).items() if not lag)
+    cluster[needed].hold_disk = True
+    propose(cluster)
+    assert cluster[1].multi.is_awaiting_quorum()
+    cluster[1].multi.send_deferred_entries()
+    cluster.settle()
+    assert uncommitted_count(cluster) == 0
+    assert not cluster[1].multi.is_awaiting_quorum()
+
+
+def test_all_followers_get_one_entry_at_once_in_each_race_interval() -> None:
+    cluster = busy_cluster()
+    raced_count = 0
+    for _ in range(30):
+        cluster.run(Settings().race_interval / 10)
+        propose(cluster)
+        raced_count += not any(lags(cluster).values())
+    assert raced_count in (2, 3)
+
+
+def test_membership_change_is_not_deferred() -> None:
+    cluster = busy_cluster()
+    cluster[1].multi.change_membership(1, Membership((1, 2, 3), (4,)))
+    cluster.settle()
+    assert lags(cluster)[2] == lags(cluster)[3] == 0
 
 
 def test_large_entry_is_not_deferred() -> None:

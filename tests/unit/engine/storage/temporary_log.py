@@ -20,7 +20,7 @@ SMALL_SETTINGS = LogSettings(
     cache_bytes=0,
     batch_bytes=4096,
     sync_mark_delay_s=0.001,
-    copy_interval_s=0.001,
+    max_uncopied_records=1,
     disk_full_retry_s=0.01,
 )
 

@@ -276,22 +276,22 @@ def test_sealed_segment_accepts_no_more_records(reopen):
     assert len(log.read_entries(1, 1, 9)) == 9
 
 
-def test_lone_batch_costs_one_sync_and_is_copied_at_once(reopen):
+@pytest.mark.parametrize("limit", [{"max_uncopied_records": 3}, {"max_uncopied_bytes": 2500}])
+def test_lone_batches_cost_one_sync_each_and_share_a_write_of_copies(reopen, limit):
     disk = FailingDisk()
-    settings = replace(
-        SMALL_SETTINGS, sync_mark_delay_s=3600.0, copy_interval_s=0.0, copy_sync_interval_s=3600.0
-    )
+    settings = replace(SMALL_SETTINGS, sync_mark_delay_s=3600.0, copy_sync_interval_s=3600.0)
+    settings = replace(settings, segment_bytes=1 << 20, **({"max_uncopied_records": 100} | limit))
     log = reopen(settings, disk)
-    log.write(entry(1, 1))
+    log.write(entry(1, 1, size=1000))
     disk.calls.clear()
-    log.write(entry(1, 2))
-    assert disk.calls == ["pwritev", "sync", "pwritev"]
+    log.write_each([entry(1, index, size=1000) for index in (2, 3)])
+    assert disk.calls == ["pwritev", "sync", "pwritev", "sync", "open", "pwritev"]
 
 
 def test_copies_are_written_and_synced_without_waiting_for_the_sync_mark(reopen):
     disk = FailingDisk()
     settings = replace(
-        SMALL_SETTINGS, sync_mark_delay_s=3600.0, copy_interval_s=0.02, copy_sync_interval_s=0.05
+        SMALL_SETTINGS, sync_mark_delay_s=3600.0, max_uncopied_records=100, copy_sync_interval_s=0.05
     )
     log = reopen(settings, disk)
     log.write_each([entry(1, 1), entry(1, 2)])

@@ -110,6 +110,8 @@ def is_direct(receiver: Receiver | None) -> bool:
 
 JOURNAL_INTERVAL_MS: Final = 1000
 """Maximum time from a delivery or ack to the log entry (journal) that records it for message traces."""
+PIGGYBACK_INTERVAL_MS: Final = 650
+"""After this time, a journal travels with any other entry, so that it rarely needs its own consensus round."""
 FULL_JOURNAL_INTERVAL_MS: Final = 250
 """Time between delivery journal entries while there are more events than one entry can hold."""
 RESOLUTION_MS: Final = 100
@@ -293,7 +295,7 @@ class Recorder:
         if due is None:
             return None
         if self._first_event_at <= now < due and not (
-            self.is_urgent or (piggyback and now - self._last_journal_at >= JOURNAL_INTERVAL_MS)
+            self.is_urgent or (piggyback and now - self._last_journal_at >= PIGGYBACK_INTERVAL_MS)
         ):
             return None
         self.in_flight = self._coalescer.journal(now, self._state.journals.last)

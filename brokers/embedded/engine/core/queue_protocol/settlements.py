@@ -34,6 +34,8 @@ ACK_INTERVAL_MS: Final = 20
 
 No consumer waits for them, and acking messages one by one would otherwise cost a consensus round each.
 """
+ACK_PAUSE_MS: Final = 100
+"""After this long without a settlement entry, an ack does not wait, because no others are likely to join it."""
 MAX_PENDING_ACKS = 256
 """This many acks do not wait for the interval, which bounds the redeliveries after a crash."""
 
@@ -268,7 +270,7 @@ class Settlements:
             self.acks_due = now + ACK_INTERVAL_MS
         if self._outbox.last_index > self._state.applied and not piggyback:
             return False
-        if is_urgent or self._pending_ack_count >= MAX_PENDING_ACKS:
+        if is_urgent or self._pending_ack_count >= MAX_PENDING_ACKS or now - self._taken_at >= ACK_PAUSE_MS:
             return True
         # In a queue with few messages, the acks would otherwise mostly need a consensus round of their own.
         if piggyback and now - self._taken_at >= 2 * ACK_INTERVAL_MS:

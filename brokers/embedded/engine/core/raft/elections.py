@@ -50,6 +50,7 @@ class ElectionScheduler:
 
     def request(self, group: int) -> None:
         """Start a campaign for ``group`` now if a slot is free, or else queue it."""
+        self._context.reschedule()
         started_at = self.active.pop(group, None)
         if started_at is not None:  # The previous campaign timed out.
             self._record_duration(2 * (self._context.now - started_at))

@@ -12,7 +12,7 @@ A node has thousands of groups that share one log on disk, so this implementatio
 - No call blocks on the disk. A message that depends on persistent state is held until that state is durable
   (``NodeContext.send_durable``). A leader replicates entries while it writes them (thesis 10.2.1), and counts
   itself toward the quorum only once they are durable.
-- Under load, a follower that the quorum does not need gets its entries once per tick (``broadcast_append``).
+- A follower that the quorum does not need gets its entries in batches (``broadcast_append``).
 - A member whose disk has lost data neither votes nor campaigns until a leader has repaired its log. An entry whose
   payload is damaged is not such a loss: its index and term are known, and the driver repairs it from any member.
 """
@@ -216,6 +216,7 @@ class Group:
                 self.remove_follower(node)
             self.progress = {}
             self.transferee = 0
+            context.deferring_groups.pop(self.id, None)
             context.timers.clear(self.id, Timer.QUORUM)
             context.timers.clear(self.id, Timer.TRANSFER)
         elif self.leader:
@@ -236,6 +237,7 @@ class Group:
     def report_role(self) -> None:
         """Report the current role, term and leader in the next ``Ready``."""
         self.context.ready.role_changes.append(RoleChange(self.id, self.role, self.term, self.leader))
+        self.context.reschedule()  # The peers learn of a new leader through heartbeats.
 
     @property
     def passive_role(self) -> Role:
@@ -507,29 +509,43 @@ class Group:
         return entry.index
 
     def broadcast_append(self) -> None:
-        """Send every follower the entries that flow control allows, now or on the next tick.
+        """Send every follower the entries that flow control allows, now or in a later batch.
 
         A small append costs a follower as much CPU time and as many syncs as a batch of them. A *spare* follower,
-        without which the group has a quorum, therefore gets at most one append per tick. This affects only when
-        entries are sent, so safety does not depend on it. If a spare follower turns out to be faster than the
-        others, it takes their place (see ``on_append_response``).
+        without which the group has a quorum, therefore waits for ``MultiRaft.send_deferred_entries``. This affects
+        only when entries are sent, so safety does not depend on it. During a *race*, all followers get each entry
+        at once, and a spare follower that is faster than the others takes their place (see ``on_append_response``).
         """
+        context = self.context
+        is_deferring = False
         for progress in self.progress.values():
-            if progress.caught_up_in_tick == self.context.tick_count and self._can_defer(progress):
+            if progress.next_index <= self.log.last and self._can_defer(progress):
                 progress.peer.deferred_groups[self.id] = None
+                is_deferring = True
             else:
                 self.replicate_to(progress)
+        # If the quorum is slow to commit, the spare follower must not wait long.
+        if is_deferring and self.commit_index < self.log.last:
+            if not context.deferring_groups:
+                context.reschedule()
+            context.deferring_groups[self.id] = None
+        elif self.id in context.deferring_groups:
+            del context.deferring_groups[self.id]
+            if not context.deferring_groups:
+                context.reschedule()
 
     def _can_defer(self, progress: Progress) -> bool:
         settings = self.context.settings
-        if not 0 <= self.log.last - progress.next_index < settings.max_deferred_entries:
+        if not progress.was_caught_up or self.log.last - progress.next_index >= settings.max_deferred_entries:
             return False
-        if progress.peer.has_acked_first or self.transferee or self.id in settings.low_latency_groups:
+        if self.context.is_racing or self.transferee or self.id in settings.low_latency_groups:
+            return False
+        if not self._has_quorum_without(progress):
             return False
         for entry in self.unwritten_entries:
-            if len(entry.payload) > MAX_DEFERRED_ENTRY_BYTES:
+            if entry.kind != KIND_DATA or len(entry.payload) > MAX_DEFERRED_ENTRY_BYTES:
                 return False
-        return progress.state is _REPLICATE and self._has_quorum_without(progress)
+        return True
 
     def _has_quorum_without(self, progress: Progress) -> bool:
         """Return whether a quorum exists without this follower, from this node and healthy, higher-ranked ones."""
@@ -637,7 +653,7 @@ class Group:
         if entries and progress.state is _REPLICATE:
             progress.next_index = entries[-1].index + 1
             progress.last_term = entries[-1].term
-            progress.caught_up_in_tick = self.context.tick_count if progress.next_index > log.last else -1
+            progress.was_caught_up = progress.next_index > log.last
         return True
 
     def _send_append_entries(self, progress: Progress, entries: Sequence[Entry]) -> None:
@@ -710,9 +726,12 @@ class Group:
             self.context.mark_dirty(self)
         if advanced:
             if message.match_index > self.commit_index:
-                if node in self.membership.voters and self._has_quorum_without(progress):
-                    progress.peer.has_acked_first = True
+                is_spare = node in self.membership.voters and self._has_quorum_without(progress)
                 self.maybe_commit()
+                if is_spare:
+                    self.context.prefer(progress.peer)
+                elif message.match_index <= min(self.commit_index, self.durable_index):
+                    self.context.is_racing = False  # This node and the preferred followers were the quorum.
                 # The commit may have removed this leader from the group.
                 if self.role is not Role.LEADER:
                     return
@@ -1567,7 +1586,8 @@ class Group:
         if kind in _REPLICATION_MESSAGES:
             peer = self.context.peer(node)
             peer.last_heard_at = self.context.now
-            peer.is_alive = True
+            if not peer.is_alive:
+                self.context.revive(peer)
             if self.leader != node:
                 # Election Safety: at most one leader can be elected in a term (5.2).
                 if self.role is Role.LEADER:

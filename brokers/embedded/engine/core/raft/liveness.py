@@ -57,6 +57,7 @@ class Liveness:
     def on_group_added(self, group: Group) -> None:
         """Start the group's election timer on the next tick, unless its leader is known by then."""
         self._new_groups.append(group)
+        self._context.reschedule()
 
     def tick(self) -> None:
         """Send due heartbeats, detect silent peers, and retry unanswered appends."""
@@ -104,7 +105,7 @@ class Liveness:
         if self.has_older_peers or peer.pending_probes or peer.sent_digest != peer.led_by_us.digest:
             return True
         settings = self._context.settings
-        is_overdue = self._context.now - peer.last_acked_at > 1.5 * settings.heartbeat_interval
+        is_overdue = self._last_tick - peer.last_acked_at > 1.5 * settings.heartbeat_interval
         return peer.is_alive and (is_overdue or len(peer.commit_updates) > settings.commits_per_heartbeat)
 
     def _start_new_groups(self) -> None:
@@ -237,7 +238,8 @@ class Liveness:
         peer = context.peer(node)
         self._update_boot(peer, message.boot)
         peer.last_heard_at = context.now
-        peer.is_alive = True
+        if not peer.is_alive:
+            context.revive(peer)
         for group_id, term, commit in message.commits:
             group = self._groups.get(group_id)
             if group is not None and group.leader == node and group.term == term:
@@ -279,7 +281,9 @@ class Liveness:
             if progress is not None:
                 progress.commit_index = max(progress.commit_index, commit)
         if context.now - peer.last_acked_at <= context.peer_timeout:
-            peer.is_responding = True
+            if not peer.is_responding:
+                peer.is_responding = True
+                context.reschedule()
             self._mark_reachable(peer)
 
     def on_claims_request(self, node: int) -> None:
@@ -295,7 +299,8 @@ class Liveness:
         peer = context.peer(node)
         self._update_boot(peer, message.boot)
         peer.last_heard_at = context.now
-        peer.is_alive = True
+        if not peer.is_alive:
+            context.revive(peer)
         claimed = {group: (term, commit) for group, term, commit in message.claims}
         for group_id in list(peer.led_by_peer):
             if group_id not in claimed:

@@ -6,6 +6,8 @@ result of ``take_ready``. Failure detection is per node (see ``liveness``), so i
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from brokers.embedded.engine.core.raft.elections import ElectionScheduler
 from brokers.embedded.engine.core.raft.group import Group
 from brokers.embedded.engine.core.raft.liveness import Liveness
@@ -43,13 +45,21 @@ class MultiRaft:
 
     The driver passes in events (``receive``, ``propose``, ``persisted``, and ``tick`` at ``next_deadline``), and
     then calls ``take_ready`` until it returns None. ``Ready.records`` must be visible to ``reader`` before
-    the next call.
+    the next call. ``reschedule`` is called when an event may have changed ``next_deadline``,
+    ``has_pending_elections`` or ``is_awaiting_quorum``.
     """
 
     def __init__(
-        self, me: int, boot: int, reader: SnapshotReader, rng: Random, settings: Settings | None = None
+        self,
+        me: int,
+        boot: int,
+        reader: SnapshotReader,
+        rng: Random,
+        settings: Settings | None = None,
+        reschedule: Callable[[], None] = lambda: None,
     ) -> None:
-        self._context = NodeContext(me, boot, reader, rng, settings or Settings())
+        self._context = NodeContext(me, boot, reader, rng, settings or Settings(), reschedule)
+        self._next_race_at = 0.0
         self._groups: dict[int, Group] = {}
         self._liveness = Liveness(self._context, self._groups)
         self._elections = ElectionScheduler(self._context, self._role, self._start_campaign)
@@ -310,15 +320,13 @@ class MultiRaft:
             liveness.on_claims(peer, message)
 
     def next_deadline(self) -> float:
-        """Return the time at which ``tick`` must run next, unless ``has_deferred_work``."""
+        """Return the time at which ``tick`` must run next, unless ``has_pending_elections``."""
         return min(self._liveness.next_deadline(), self._context.timers.next_deadline())
 
-    def has_deferred_work(self) -> bool:
+    def has_pending_elections(self) -> bool:
         """Return whether ``tick`` must run in about 20 ms."""
         elections = self._elections
-        if elections.active or elections.urgent or elections.waiting:
-            return True
-        return any(peer.deferred_groups for peer in self._context.peers.values())
+        return bool(elections.active or elections.urgent or elections.waiting)
 
     def tick(self, now: float, *, has_older_peers: bool = False) -> None:
         """Advance the clock and run due timers. See ``Liveness.has_older_peers``."""
@@ -326,19 +334,23 @@ class MultiRaft:
         self._liveness.has_older_peers = has_older_peers
         self._liveness.tick()
         self._run_timers()
-        self._send_deferred_entries()
 
-    def _send_deferred_entries(self) -> None:
-        """Rank the peers again, and catch up the spare followers (see ``Group.broadcast_append``)."""
+    def is_awaiting_quorum(self) -> bool:
+        """Return whether ``send_deferred_entries`` must run in about 20 ms, in case the quorum has stalled."""
+        return bool(self._context.deferring_groups)
+
+    def send_deferred_entries(self) -> None:
+        """Catch up the spare followers (see ``Group.broadcast_append``). Call it at least with each heartbeat."""
         context = self._context
-        context.tick_count += 1
+        if context.now >= self._next_race_at:
+            self._next_race_at = context.now + context.settings.race_interval
+            context.is_racing = True
+        context.deferring_groups.clear()
         for peer in context.peers.values():
-            if peer.has_acked_first:
-                peer.has_acked_first = False
-                peer.rank = 1 + max(other.rank for other in context.peers.values())
-            if peer.deferred_groups:
-                context.dirty_groups.update(peer.deferred_groups)
-                peer.deferred_groups.clear()
+            deferred, peer.deferred_groups = peer.deferred_groups, {}
+            for group_id in deferred:
+                group = self._groups[group_id]
+                group.replicate_to(group.progress[peer.node])
 
     def _run_timers(self) -> None:
         context = self._context

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -28,7 +28,8 @@ class Timer(IntEnum):
 class Timers:
     """A heap of deadlines. A group has at most one timer of each kind; setting it again replaces it."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_set: Callable[[], None]) -> None:
+        self._on_set = on_set
         self._heap: list[tuple[float, int, int, Timer]] = []
         self._current: dict[tuple[int, Timer], tuple[float, int]] = {}
         self._serial = 0
@@ -37,6 +38,7 @@ class Timers:
         self._serial += 1
         self._current[group, kind] = (when, self._serial)
         heapq.heappush(self._heap, (when, self._serial, group, kind))
+        self._on_set()
 
     def clear(self, group: int, kind: Timer) -> None:
         self._current.pop((group, kind), None)
@@ -90,21 +92,34 @@ class NodeContext:
         token: The number of the write batch being collected. Each ``Ready`` with records has one.
         durable_token: All batches up to this one are on disk. A message that depends on a later batch is held
             until that batch is durable.
+        reschedule: Tells the driver that the time of the next tick may have changed.
+        is_racing: All followers get new entries at once, to find the fastest. See ``Group.broadcast_append``.
+        deferring_groups: The groups with uncommitted entries that a spare follower has not been sent.
     """
 
-    def __init__(self, me: int, boot: int, reader: SnapshotReader, rng: Random, settings: Settings) -> None:
+    def __init__(
+        self,
+        me: int,
+        boot: int,
+        reader: SnapshotReader,
+        rng: Random,
+        settings: Settings,
+        reschedule: Callable[[], None],
+    ) -> None:
         self.me = me
         self.boot = boot
         self.reader = reader
         self.rng = rng
         self.settings = settings
         self.now = 0.0
-        self.tick_count = 0
+        self.reschedule = reschedule
+        self.is_racing = True
+        self.deferring_groups: dict[int, None] = {}
         self.grace_until = 0.0
         self.election_duration = 0.0
         self.peer_timeout = settings.failure_timeout
         self.peers: dict[int, Peer] = {}
-        self.timers = Timers()
+        self.timers = Timers(reschedule)
         self.token = 1
         self.durable_token = 0
         self.ready = Ready()
@@ -124,6 +139,16 @@ class NodeContext:
         if peer is None:
             peer = self.peers[node] = Peer(node, self.now)
         return peer
+
+    def revive(self, peer: Peer) -> None:
+        """Mark ``peer`` as alive after a silence."""
+        peer.is_alive = True
+        self.reschedule()
+
+    def prefer(self, peer: Peer) -> None:
+        """Give ``peer`` the highest rank. The follower that becomes a spare one competes for the next entry."""
+        peer.rank = 1 + max([other.rank for other in self.peers.values()])
+        self.is_racing = True
 
     def random_between(self, low: float, high: float) -> float:
         return self.rng.uniform(low, high)

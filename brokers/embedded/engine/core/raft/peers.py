@@ -79,8 +79,7 @@ class Peer:
         inflight_bytes: Entry and snapshot bytes that were sent to it and are not yet durable there.
         blocked_groups: Groups that wait, in order, for ``inflight_bytes`` to fall below the limit.
         rank: Among a group's followers, those with the highest ranks get new entries first.
-        has_acked_first: Since the last tick, it has acknowledged an entry before the higher ranks could commit it.
-        deferred_groups: Groups that send it their new entries on the next tick.
+        deferred_groups: Groups whose new entries it gets from ``MultiRaft.send_deferred_entries``.
     """
 
     def __init__(self, node: int, now: float) -> None:
@@ -103,7 +102,6 @@ class Peer:
         self.inflight_bytes = 0
         self.blocked_groups: dict[int, None] = {}
         self.rank = -node
-        self.has_acked_first = False
         self.deferred_groups: dict[int, None] = {}
         self.seq = 0
         self._sent_heartbeats: deque[tuple[int, float, list[tuple[int, int, int]]]] = deque(maxlen=64)
@@ -179,8 +177,8 @@ class Progress:
     """True if the follower's current process has reported a damaged log in this term."""
     paused_until_commit: int = 0
     """The leader sends the follower nothing until this index is committed."""
-    caught_up_in_tick: int = -1
-    """The ``NodeContext.tick_count`` of the last append, or -1 if that append did not include all new entries."""
+    was_caught_up: bool = False
+    """True if the last append included all entries that the leader had then."""
 
     def __post_init__(self) -> None:
         self.node = self.peer.node
@@ -189,6 +187,7 @@ class Progress:
         self.inflight.clear()
         self.set_inflight_bytes(0)
         self.probe_sent = False
+        self.was_caught_up = False
 
     def set_inflight_bytes(self, size: int) -> None:
         """Set this follower's in-flight bytes, and update the total of its peer."""

@@ -104,8 +104,9 @@ class Settings:
         retry_interval: How long an append may be unanswered before the follower's progress is queried.
         max_inflight_bytes: Limit on unacknowledged bytes per peer, across all groups.
         small_append_bytes: New entries up to this size per group are exempt from ``max_inflight_bytes``.
-        max_deferred_entries: How many entries may wait for the next tick before they are sent to a follower that
-            the quorum does not need (see ``Group.broadcast_append``). 0 sends every entry at once.
+        max_deferred_entries: How many entries may wait before they are sent to a follower that the quorum does
+            not need (see ``Group.broadcast_append``). 0 sends every entry at once.
+        race_interval: How often such a follower can prove to be faster than the others.
         snapshot_stall_timeout: How long a snapshot transfer without progress prevents log compaction.
         low_latency_groups: Groups whose commits are sent to followers at once instead of with the next heartbeat,
             and whose elections are exempt from ``max_concurrent_elections``.
@@ -121,6 +122,7 @@ class Settings:
     max_inflight_bytes: int = 8 << 20
     small_append_bytes: int = 64 << 10
     max_deferred_entries: int = 32
+    race_interval: float = 1.0
     max_inflight_messages: int = 256
     chunk_bytes: int = 1 << 20
     chunk_window: int = 4

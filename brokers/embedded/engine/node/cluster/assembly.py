@@ -55,6 +55,7 @@ class ClusterAssembly:
             scheduler.loop,
             self.sync_marker,
             wake=scheduler.wake,
+            reschedule=self._reschedule_raft,
             on_failure=partial(_on_log_failure, scheduler),
             format_=lambda: peers.format,
             peer_ids=[node.id for node in local.config.nodes if node.id != me.id],
@@ -77,13 +78,18 @@ class ClusterAssembly:
             scale_buffer=memory.scale_buffer,
         )
         peers.trust(local.config.rotating_certificates())
-        scheduler.on_tick(
+        self._reschedule_timers = scheduler.on_deadline(
             Phase.RAFT,
             lambda: replication.tick(scheduler.now()),
             is_pending=replication.needs_tick,
             due_in=replication.due_in,
         )
-        scheduler.on_tick(
+        self._reschedule_spare_followers = scheduler.on_deadline(
+            Phase.SPARE_FOLLOWERS,
+            replication.multi.send_deferred_entries,
+            is_pending=replication.multi.is_awaiting_quorum,
+        )
+        scheduler.on_deadline(
             Phase.RAFT,
             lambda: peers.tick(scheduler.now(), scheduler.tick_interval),
             is_pending=lambda: peers.has_silent_peer,
@@ -103,7 +109,7 @@ class ClusterAssembly:
             log_status=partial(metadata_log_status, replication),
             members=lambda: metadata.state.nodes.keys(),
         )
-        scheduler.on_tick(Phase.LEASE, lease.tick, due_in=lease.due_in)
+        lease.reschedule = scheduler.on_deadline(Phase.LEASE, lease.tick, due_in=lease.due_in)
         directory = ClusterDirectory(metadata, local, peers, lease)
         calls = RpcDispatcher(metadata, local, directory, peers, lease, scheduler, run_with_token)
         self.components = cluster = ClusterComponents(
@@ -117,7 +123,7 @@ class ClusterAssembly:
             on_event=on_event,
             on_own_change=on_own_change,
         )
-        scheduler.on_tick(
+        self.service.reschedule = scheduler.on_deadline(
             Phase.REQUESTS, lambda: self.service.tick(scheduler.now()), is_pending=self.service.needs_tick
         )
         self.locator = PeerLocator(cluster, credentials)
@@ -126,6 +132,10 @@ class ClusterAssembly:
         scheduler.on_tick(
             Phase.SLOW_CHECKS, lambda: disks.record_sample(me.id, log.stalled_for(scheduler.now()))
         )
+
+    def _reschedule_raft(self) -> None:
+        self._reschedule_timers()
+        self._reschedule_spare_followers()
 
 
 def _on_log_failure(scheduler: Scheduler, error: Exception) -> None:

@@ -53,7 +53,7 @@ class Isolation:
         self._majority_heard_at = self._scheduler.running_time()
         self.is_isolated = False
         self._closing: list[ClientConnection] = []
-        cluster.scheduler.on_tick(Phase.ISOLATION, self.tick, is_pending=lambda: self._closing)
+        cluster.scheduler.on_deadline(Phase.ISOLATION, self.tick, is_pending=lambda: self._closing)
 
     @property
     def reason(self) -> str:

@@ -78,6 +78,8 @@ class MetadataService:
         self._on_own_change = on_own_change
         self.on_change: Callable[[Proposal, Result], None] = lambda proposal, result: None
         """Called for each successful command of any node, before its events affect clients."""
+        self.reschedule: Callable[[], None] = lambda: None
+        """Called when ``needs_tick`` may have become true."""
         self._serial = 0
         self._pending: dict[int, PendingCommand] = {}
         """The commands in flight by serial number, ascending."""
@@ -104,6 +106,7 @@ class MetadataService:
     def _enqueue(self, pending: PendingCommand) -> None:
         self._waiting.setdefault(pending.lane, OrderedDict())[pending] = None
         self._start_waiting(pending.lane)
+        self.reschedule()
 
     def _start_waiting(self, lane: str) -> None:
         while self._waiting.get(lane) and self._in_flight[lane] < MAX_IN_FLIGHT:
@@ -143,6 +146,7 @@ class MetadataService:
     def _on_applied(self, pending: PendingCommand, result: Result) -> None:
         self._remove(pending)
         self._start_waiting(pending.lane)
+        self.reschedule()
         pending.events += result.events
         if result.value == budget.UNFINISHED:
             pending.has_begun = True

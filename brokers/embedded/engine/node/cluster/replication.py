@@ -81,7 +81,8 @@ class StateMachines(Protocol):
 class Replication:
     """The write-ahead log and the Raft groups of a node.
 
-    ``wake`` schedules an iteration of the node's loop. ``peer_ids`` are the other nodes of the cluster.
+    ``wake`` schedules an iteration of the node's loop, and ``reschedule`` is passed to ``MultiRaft``.
+    ``peer_ids`` are the other nodes of the cluster.
     ``format_()`` returns the cluster format that new entries may have.
     """
 
@@ -94,6 +95,7 @@ class Replication:
         sync_marker: SyncMarker,
         *,
         wake: Callable[[], None],
+        reschedule: Callable[[], None],
         on_failure: Callable[[Exception], None],
         peer_ids: Collection[int],
         format_: Callable[[], int] = lambda: NEWEST_FORMAT,
@@ -137,7 +139,7 @@ class Replication:
         Replicas that appear to be new may then have voted and acknowledged entries.
         """
         settings = replace(RAFT_SETTINGS, max_inflight_bytes=scale_buffer(RAFT_SETTINGS.max_inflight_bytes))
-        self.multi = MultiRaft(me, boot, self.log, Random(), settings)  # noqa: S311  # for timeouts
+        self.multi = MultiRaft(me, boot, self.log, Random(), settings, reschedule)  # noqa: S311  # for timeouts
         self.elections = 0
         """The number of elections that this node has started, across all groups."""
         self.commit_latencies: dict[int, float] = {}
@@ -411,7 +413,7 @@ class Replication:
                 self.multi.receive(peer, message, now)
 
     def needs_tick(self) -> bool:
-        return bool(self._awaited_peers) or self.multi.has_deferred_work()
+        return bool(self._awaited_peers) or self.multi.has_pending_elections()
 
     def due_in(self) -> float:
         return self.multi.next_deadline() - self._loop.time()

@@ -68,7 +68,9 @@ class MessagingAssembly:
         )
         alarms = Alarms(cluster, queues, flow, self.shares, self.replies)
         backpressure = QueueBackpressure(cluster, queues, alarms, connections)
-        scheduler.on_tick(Phase.QUEUES, self.replies.tick, is_pending=self.replies.needs_tick)
+        self.replies.reschedule = scheduler.on_deadline(
+            Phase.QUEUES, self.replies.tick, is_pending=self.replies.needs_tick
+        )
         broker = NodeBroker(
             cluster,
             base.service,
@@ -90,7 +92,9 @@ class MessagingAssembly:
 
         base.service.on_change = on_change
         broker.router.on_broadcast = RevocationForwarder(cluster, queues).offer
-        scheduler.on_tick(Phase.REQUESTS, broker.requests.tick, is_pending=broker.requests.has_deferred)
+        broker.requests.reschedule = scheduler.on_deadline(
+            Phase.REQUESTS, broker.requests.tick, is_pending=broker.requests.has_deferred
+        )
         scheduler.on_tick(Phase.SLOW_CHECKS, lambda: broker.events.report_alarms(alarms.active))
         committer = Committer(scheduler, broker.topology)
         self.components = MessagingComponents(config, sockets, broker, alarms, queues, committer, {})

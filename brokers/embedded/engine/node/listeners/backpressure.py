@@ -124,6 +124,8 @@ class QueueBackpressure:
         if now < self._check_at:
             return
         self._check_at = now + CHECK_INTERVAL_S
+        if not (self._queues.publish_backlog.proxies or self._backlogs or self._restricted):
+            return  # The previous check has already found no backlog.
         self._find_stalled(now)
         stalled_bytes = self._exempt_stalled()
         self._limit_restricted(now)

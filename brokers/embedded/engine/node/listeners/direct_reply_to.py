@@ -84,6 +84,8 @@ class DirectReplies:
         self._pending_queries: dict[int, tuple[int, Callable[[bool], None]]] = {}
         """The queried node and the callback, by query ID."""
         self._last_query_id = 0
+        self.reschedule: Callable[[], None] = lambda: None
+        """Called when ``needs_tick`` becomes true."""
         self.sending_vhosts: set[str] = set()
         """The virtual hosts that have published replies since the last tick at which no live peer had a backlog."""
 
@@ -148,6 +150,7 @@ class DirectReplies:
             on_result(False)
             return
         self._pending_queries[self._last_query_id] = node, on_result
+        self.reschedule()
         if len(self._pending_queries) > MAX_PENDING_QUERIES:
             del self._pending_queries[next(iter(self._pending_queries))]
 
@@ -162,6 +165,7 @@ class DirectReplies:
             self._send_reply(node, address, route, header, body)
         elif self._held_bytes < MAX_HELD_BYTES:
             self._held.setdefault(node, []).append((address, route, header, body))
+            self.reschedule()
             self._held_bytes += ITEM_OVERHEAD_BYTES + len(route) + len(header) + len(body)
 
     def _can_send_to(self, node: int) -> bool:

@@ -240,6 +240,8 @@ class Requests:
         self._by_owner: dict[Hashable, Request] = {}
         self._deferred: dict[Request, tuple[Callable[[], bool], Callable[[], None]]] = {}
         self._check_at = 0.0
+        self.reschedule: Callable[[], None] = lambda: None
+        """Called when ``has_deferred`` becomes true."""
 
     def start(
         self, done: Callable[..., None], owner: ClientChannel | None = None, *, is_nowait: bool = False
@@ -262,6 +264,7 @@ class Requests:
     def defer(self, request: Request, condition: Callable[[], bool], resume: Callable[[], None]) -> None:
         """Call ``resume`` in a later tick in which ``condition()`` is true, unless the request ends first."""
         self._deferred[request] = condition, resume
+        self.reschedule()
 
     def abandon(self, owner: Hashable) -> None:
         """Withdraw the request of a channel that has closed."""

@@ -123,7 +123,7 @@ class MqttSessions:
         listener.front_ends["mqtt"] = self.create_front_end
         queues.extensions.append(self)
         messaging.event_handlers[MqttSessionsChanged] = self.on_sessions_changed
-        cluster.scheduler.on_tick(
+        self._reschedule = cluster.scheduler.on_deadline(
             Phase.REQUESTS,
             self._resume_will_waiters,
             self._check_leases,
@@ -267,6 +267,7 @@ class MqttSessions:
     def await_wills(self, vhost: str, client_id: str, done: CompletionCallback) -> None:
         if self._has_due_wills(vhost, client_id):
             self._will_waiters.append((vhost, client_id, self._scheduler.now() + WILL_WAIT_S, done))
+            self._reschedule()
         else:
             done(None)
 

@@ -48,6 +48,7 @@ REPORT_TIMEOUT_MS: Final = 2000
 """A new leader waits this long for the report of a node that is slow but not silent."""
 MAX_REPORTED_WAITS: Final = 1000
 MIN_TIMERS_PER_CLEANUP: Final = 1024
+MAX_TIMERS_DROPPED_AT_ONCE: Final = 64
 
 _log = logging.getLogger(__name__)
 
@@ -125,7 +126,7 @@ class Leaders:
         self._leadership_checks = LeadershipChecks(self.schedule_group)
         self._slice_deadline = 0.0
         """The end of the time slice of the leader that is running (``monotonic``)."""
-        cluster.scheduler.on_tick(
+        self._reschedule = cluster.scheduler.on_deadline(
             Phase.QUEUES,
             self.send_deferred_hellos,
             self.resume_waiting,
@@ -139,7 +140,13 @@ class Leaders:
         return any(self._waiting) or bool(self._deferred_hellos) or self._leadership_checks.has_waiting
 
     def _due_in(self) -> float:
-        return (self._timers[0][0] - self._clock()) / 1000 if self._timers else inf
+        timers = self._timers
+        # A replaced timer would wake the node for nothing.
+        for _ in range(MAX_TIMERS_DROPPED_AT_ONCE):
+            if not timers or self._is_current(*timers[0]):
+                break
+            heappop(timers)
+        return (timers[0][0] - self._clock()) / 1000 if timers else inf
 
     def all(self) -> Iterator[tuple[QueueReplica, QueueLeader]]:
         """Yield each replica that this node leads, with its leader."""
@@ -154,6 +161,7 @@ class Leaders:
             self.by_state[replica.leader_state].pop(replica.group, None)
             replica.leader_state = state
             replica.leader_state_since = self._clock()
+            self._reschedule()
         if state is not LeaderState.STOPPED:
             self.by_state[state][replica.group] = replica
 
@@ -250,6 +258,7 @@ class Leaders:
         if is_exclusive:
             # No peer can have a consumer to report, so the declaration need not pay for the handshakes.
             self._deferred_hellos[replica.group] = set()
+            self._reschedule()
         with self.fences.guard(replica.group):
             self._start(replica)
 
@@ -449,27 +458,35 @@ class Leaders:
         if replica is not None and replica.leader is not None:
             self.schedule(replica)
 
+    def _set_timer(self, group: int, due: int) -> None:
+        """Add a queue's timer, which replaces the earlier one because ``due`` is now its ``next_due``."""
+        timers = self._timers
+        if not timers or due < timers[0][0] or timers[0][1] == group:
+            self._reschedule()
+        if due < NEVER:
+            heappush(timers, (due, group))
+            self._pushes_until_cleanup -= 1
+            if not self._pushes_until_cleanup:
+                self._drop_replaced_timers()
+
+    def _is_current(self, due: int, group: int) -> bool:
+        record = self._registry.records.get(group)
+        return record is not None and record.next_due == due
+
     def _fire_timers(self) -> None:
         """Schedule the leaders whose timers have expired. Called on every tick."""
         timers = self._timers
         now = self._clock()
         while timers and timers[0][0] <= now:
             due, group = heappop(timers)
-            if (record := self._registry.records.get(group)) is not None and record.next_due == due:
-                record.next_due = NEVER
+            if self._is_current(due, group):
+                self._registry.records[group].next_due = NEVER
                 if group not in self.by_state[LeaderState.AWAITING_STANDBY]:
                     self.schedule_group(group)
 
     def _drop_replaced_timers(self) -> None:
         """Retain one timer for each queue. A distant one is set again after each earlier one, and would pile up."""
-        records = self._registry.records
-        self._timers = sorted(
-            {
-                (due, group)
-                for due, group in self._timers
-                if group in records and records[group].next_due == due
-            }
-        )
+        self._timers = sorted({(due, group) for due, group in self._timers if self._is_current(due, group)})
         self._pushes_until_cleanup = MIN_TIMERS_PER_CLEANUP + len(self._timers)
 
     def run_scheduled(self) -> None:
@@ -537,6 +554,7 @@ class Leaders:
             self._leadership_checks.admit(
                 leader.leadership, replica.group, self._registry.vhost_of(replica.group)
             )
+            self._reschedule()
         for payload, answers in leader.take_proposals(now):
             index = replica.propose(payload)
             if index is None:
@@ -554,12 +572,10 @@ class Leaders:
             self.observer.on_last_consumer_gone(replica.group)
         if leader.delete_reason and (reason := leader.take_delete_reason(now)) is not None:
             self.observer.on_closed(replica.group, reason)
-        if (due := leader.due) < NEVER and due < self._registry.records[replica.group].next_due:
-            self._registry.records[replica.group].next_due = due
-            heappush(self._timers, (due, replica.group))
-            self._pushes_until_cleanup -= 1
-            if not self._pushes_until_cleanup:
-                self._drop_replaced_timers()
+        record = self._registry.records.get(replica.group)  # The observer may have removed the queue.
+        if record is not None and (due := leader.due) != record.next_due:
+            record.next_due = due
+            self._set_timer(replica.group, due)
         if has_more:
             self.schedule(replica)
 

@@ -13,6 +13,7 @@ import time
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
@@ -51,7 +52,7 @@ from brokers.embedded.engine.node.queues.replicas import (
     TransientReplica,
 )
 from brokers.embedded.engine.node.queues.taps import ExchangeTaps
-from brokers.embedded.engine.node.scheduler import Phase
+from brokers.embedded.engine.node.scheduler import TICK_S, Phase
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.extensions import QueueExtension
@@ -138,6 +139,7 @@ class Queues(QueueRegistry):
             monotonic, lambda proxy: self.vhost_of(proxy.group)
         )
         self._proxies_with_delayed_acks: list[QueueProxy] = []
+        self._acks_released_at = -inf
         self._proxies_with_held_deliveries: WorkList[QueueProxy] = WorkList(
             monotonic, lambda proxy: self.vhost_of(proxy.group)
         )
@@ -149,7 +151,7 @@ class Queues(QueueRegistry):
         self.max_delivery_bytes: dict[tuple[int, str], int] = {}
         """The peers' values of ``VhostUsage.max_delivery_bytes``, by node and virtual host."""
         cluster.scheduler.add_work_source(self.has_work)
-        cluster.scheduler.on_tick(
+        self._reschedule = cluster.scheduler.on_deadline(
             Phase.QUEUES,
             self.resume_throttled,
             self.release_acks,
@@ -174,7 +176,7 @@ class Queues(QueueRegistry):
                 identify=encode_consumer_identity,
                 admit=self._admit_delivery,
                 is_out_of_time=self._is_delivery_time_over,
-                schedule_acks=self._proxies_with_delayed_acks.append,
+                schedule_acks=self._schedule_acks,
                 measurements=self.measurements,
                 cluster_format=lambda: self._peers.format,
             )
@@ -247,6 +249,8 @@ class Queues(QueueRegistry):
             if self._is_delivery_time_over():
                 break
         self.has_held_deliveries = bool(waiting)
+        if self._proxies_awaiting_admission:
+            self._reschedule()
 
     @property
     def has_waiting_proxies(self) -> bool:
@@ -265,11 +269,24 @@ class Queues(QueueRegistry):
             self._proxies_awaiting_admission.clear()
             self.has_held_deliveries = True
 
+    def _schedule_acks(self, proxy: QueueProxy) -> None:
+        """Delay a proxy's acks until the next tick. After a pause, no others are likely to join them."""
+        if not self._proxies_with_delayed_acks:
+            now = self._scheduler.now()
+            if now >= self._acks_released_at + TICK_S:
+                self._acks_released_at = now
+                proxy.settlements.release_acks()
+                return
+            self._reschedule()
+        self._proxies_with_delayed_acks.append(proxy)
+
     def release_acks(self) -> None:
         """Send the acks that the proxies have delayed. Called on every tick."""
-        for proxy in self._proxies_with_delayed_acks:
-            proxy.settlements.release_acks()
-        self._proxies_with_delayed_acks.clear()
+        if self._proxies_with_delayed_acks:
+            self._acks_released_at = self._scheduler.now()
+            for proxy in self._proxies_with_delayed_acks:
+                proxy.settlements.release_acks()
+            self._proxies_with_delayed_acks.clear()
 
     def schedule_flush(self, proxy: QueueProxy) -> None:
         """Send the proxy's pending client requests to the queue's leader in the next event loop iteration."""
@@ -501,6 +518,7 @@ class Queues(QueueRegistry):
         if not (is_full or is_leaving) and (node == self._me or self._is_peer_ready(node)):
             return True
         self._throttled_by_peer.setdefault(node, set()).add(replica.group)
+        self._reschedule()
         return False
 
     def _is_peer_ready(self, node: int) -> bool:
