@@ -31,7 +31,7 @@ help:
 	@echo "make bench-startup  benchmark the first start and the idle memory"
 	@echo "make bench-console  benchmark the console with 10,000 queues, 200 open browsers and a million messages"
 	@echo "make soak   run applications and faults for two hours, and check for lost jobs and growing resource use; ARGS=--help lists options"
-	@echo "make compile  copy the checkout to build/compiled and compile its engine; needs a C compiler"
+	@echo "make compile  compile the engine now instead of in the background of make run; needs a C compiler"
 	@echo "make lock   upgrade the pinned dependencies in requirements/*.lock"
 	@echo "make docs   build the documentation site into site/"
 	@echo "make screenshots  replace the screenshots in docs/img with new ones of the demo"
@@ -56,8 +56,8 @@ version:
 	@echo $(VERSION)
 
 .PHONY: compile
-compile: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
-	$(BIN)/python compile_engine.py
+compile: $(VENV)/.run-installed
+	$(BIN)/python -m brokers.embedded.supervisor.engine_builder
 
 # The wheel is built from the sdist, which verifies that the sdist is complete.
 .PHONY: dist

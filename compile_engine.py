@@ -1,18 +1,19 @@
 """Compile the engine's per-message path with mypyc. See docs/decisions/0129-compiled-engine.md.
 
-``python compile_engine.py`` (``make compile``) creates build/compiled/, a copy of the checkout with the extension
-modules. They are never placed in the checkout, where an outdated one would hide a changed source file.
+``python compile_engine.py DIRECTORY`` writes the extension modules to their paths below that directory. It must not
+be the checkout, where an outdated one would hide a changed source file. For a checkout, run ``make compile``.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import os
 import shlex
 import shutil
 import subprocess
-import sys
 import sysconfig
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -60,13 +61,13 @@ C_FLAGS: Final = (
 # mypyc's own versions raise SystemError for a slice that ends before its start, and they copy a large body in
 # ``body[0:]`` and ``body + b""``. These flags select the interpreter's operations.
 BYTES_FLAGS: Final = ("-DCPyBytes_GetSlice=CPyObject_GetSlice", "-DCPyBytes_Concat=PyNumber_Add")
-NOT_COPIED: Final = ("__pycache__", "build", "dist", "reports", "site", "var")
 
 
-def compile_extensions(work_dir: Path) -> dict[Path, Path]:
+def compile_extensions(work_dir: Path, jobs: int | None = None) -> dict[Path, Path]:
     """Build the extension modules in ``work_dir`` and map each file to its path relative to the source root.
 
     Needs mypy, setuptools, the engine's dependencies and a C compiler. ``CC`` and ``CFLAGS`` are honored.
+    ``jobs`` is the number of concurrent compiler processes (default: one for each CPU).
 
     Raises:
         SystemExit: mypyc rejected the source.
@@ -103,7 +104,7 @@ def compile_extensions(work_dir: Path) -> dict[Path, Path]:
     sources = sorted(
         (source for extension in extensions for source in extension.sources), key=os.path.getsize
     )
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
+    with ThreadPoolExecutor(jobs or os.cpu_count()) as pool:
         list(pool.map(compile_file, reversed(sources)))
     built = {}
     for extension in extensions:
@@ -113,25 +114,18 @@ def compile_extensions(work_dir: Path) -> dict[Path, Path]:
     return built
 
 
-def build_tree(build_dir: Path) -> Path:
-    """Replace ``build_dir/compiled`` with a copy of the checkout and its extension modules. Return its path."""
-    tree = build_dir / "compiled"
-    staging = build_dir / "staging"
-    shutil.rmtree(staging, ignore_errors=True)
-
-    def ignore(folder: str, names: list[str]) -> list[str]:
-        if Path(folder) != SOURCE_ROOT:
-            return ["__pycache__"]  # Running processes create and rename temporary files there.
-        return [name for name in names if name.startswith(".") or name in NOT_COPIED]
-
-    # Copy first, so that edits during the build do not produce a mix of two versions.
-    shutil.copytree(SOURCE_ROOT, staging, symlinks=True, ignore=ignore)
-    (staging / ".venv").symlink_to(sys.prefix)
-    for file, path in compile_extensions(build_dir / "mypyc").items():
-        shutil.copy(file, staging / path)
-    shutil.rmtree(tree, ignore_errors=True)
-    return staging.rename(tree)
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("directory", type=Path)
+    parser.add_argument("--jobs", type=int, help="the number of concurrent compiler processes")
+    options = parser.parse_args()
+    options.directory.mkdir(parents=True, exist_ok=True)
+    # Not in /tmp, where the files of a killed build would remain, and may occupy memory.
+    with tempfile.TemporaryDirectory(dir=options.directory) as work_dir:
+        for file, path in compile_extensions(Path(work_dir), options.jobs).items():
+            (options.directory / path).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, options.directory / path)
 
 
 if __name__ == "__main__":
-    print(build_tree(Path(sys.argv[1]) if sys.argv[1:] else SOURCE_ROOT / "build"))
+    main()

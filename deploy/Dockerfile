@@ -21,7 +21,7 @@ COPY brokers/text/sensitive_values.py brokers/text/
 COPY brokers/text/patterns brokers/text/patterns
 COPY brokers/embedded/__init__.py brokers/embedded/
 COPY brokers/embedded/engine brokers/embedded/engine
-RUN python compile_engine.py \
+RUN python compile_engine.py build/compiled \
     && target=/staging$(python -c 'import sysconfig; print(sysconfig.get_path("platlib"))') \
     && find build/compiled/brokers -name '*.so' -printf 'brokers/%P\n' \
         | xargs -I {} install -D --strip build/compiled/{} "$target/{}" \

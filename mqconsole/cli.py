@@ -151,9 +151,7 @@ def _dispatch(name: str, arguments: list[str]) -> None:
     if name in HELP_OPTIONS:
         print(format_help())
     elif name == "--version":
-        from brokers.embedded.engine.build_info import BUILD
-
-        print(f"{PROGRAM} {__version__} ({BUILD})")
+        _print_version()
     elif name in RABBITMQ_TOOLS:
         from brokers.embedded.ctl.main import run
         from mqconsole import report_command
@@ -175,6 +173,15 @@ def _dispatch(name: str, arguments: list[str]) -> None:
         with tempfile.TemporaryDirectory() as scratch:
             os.environ["MQ_HOME"] = scratch
             _run(SUBCOMMANDS[name], arguments)
+
+
+def _print_version() -> None:
+    from brokers.embedded.supervisor.engine_builds import node_build
+
+    try:
+        print(f"{PROGRAM} {__version__} ({node_build()})")
+    except ConfigError as error:
+        _fail(f"invalid configuration: {error}")
 
 
 def prepare_environment(command_line: Sequence[str] = ()) -> None:

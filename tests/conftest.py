@@ -21,7 +21,9 @@ from pika.connection import Parameters
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 
+from brokers.embedded.supervisor import engine_builder
 from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor.engine_builds import EngineBuilds
 from brokers.framework.operations import identity
 from brokers.system import clock
 from tests import hypothesis_profiles, tiers
@@ -150,19 +152,12 @@ def virtual_clock() -> Iterator[VirtualClock]:
 
 
 @pytest.fixture(scope="session")
-def compiled_tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of the checkout with the compiled engine. Compiling takes minutes, so one worker does it for all."""
+def compiled_engine(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A value for ``MQCONSOLE_ENGINE``. Compiling takes minutes, so one worker does it for all."""
     require_program("gcc", "gcc python3-dev")
-    with _lock_shared_path(tmp_path_factory, "build") as build_dir:
-        tree = build_dir / "compiled"
-        if not tree.exists():
-            subprocess.run(
-                [sys.executable, "compile_engine.py", build_dir],
-                cwd=PROJECT_ROOT,
-                env={**os.environ, "CFLAGS": "-O0"},  # This saves a third of the build time.
-                check=True,
-            )
-    return tree
+    with _lock_shared_path(tmp_path_factory, "build") as directory, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("CFLAGS", "-O0")  # This saves a third of the build time.
+        return engine_builder.build(EngineBuilds(directory=directory))
 
 
 @pytest.fixture(scope="session")

@@ -10,7 +10,6 @@ from typing import Final
 from django.conf import settings
 
 from brokers.embedded import engine
-from brokers.embedded.engine.build_info import BUILD as BUILD
 from brokers.embedded.engine.config import ConfigError, check_home_format
 from brokers.embedded.engine.core.amqp.constants import (
     RABBITMQ_MAX_MESSAGE_BYTES as RABBITMQ_MAX_MESSAGE_BYTES,
@@ -18,6 +17,7 @@ from brokers.embedded.engine.core.amqp.constants import (
 from brokers.embedded.engine.core.metadata.handlers.topology import MAX_QUEUES as MAX_QUEUES
 from brokers.embedded.engine.hosts import is_ip_address
 from brokers.embedded.engine.plugins import BUILT_IN_PLUGINS, PROTOCOL_PLUGINS
+from brokers.embedded.supervisor.engine_builds import node_build as node_build
 from brokers.system.environment import env
 
 SUPPORTED_PLUGINS: Final = frozenset((*BUILT_IN_PLUGINS, *PROTOCOL_PLUGINS))

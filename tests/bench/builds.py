@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-import filecmp
-import shlex
-import shutil
-import subprocess
 import sys
-import sysconfig
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
+from brokers.embedded.engine import ENGINE_VARIABLE
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient
-from brokers.embedded.supervisor.child import PROJECT_ROOT
+from brokers.embedded.supervisor import engine_builder
+from brokers.embedded.supervisor.engine_builds import EngineBuilds
 from tests.bench.load import MeasurementError
 from tests.bench.results import BUILDS, COMPILED, INTERPRETED
 from tests.cluster.harness import Cluster
 
-SOURCES: Final = {COMPILED: PROJECT_ROOT / "build" / "compiled", INTERPRETED: PROJECT_ROOT}
-
 
 def has_compiler() -> bool:
-    compiler, *_ = shlex.split(sysconfig.get_config_var("CC"))
-    return bool(shutil.which(compiler)) and Path(sysconfig.get_path("include"), "Python.h").exists()
+    return engine_builder.find_missing_compiler() is None
 
 
 def select(requested: Sequence[str]) -> Sequence[str]:
@@ -38,17 +33,18 @@ def select(requested: Sequence[str]) -> Sequence[str]:
     return [INTERPRETED]
 
 
-def _is_compiled_current() -> bool:
-    patterns = ("compile_engine.py", "requirements/*.lock", "brokers/**/*.py", "mqconsole/**/*.py")
-    names = [path.relative_to(PROJECT_ROOT) for pattern in patterns for path in PROJECT_ROOT.glob(pattern)]
-    equal, _, _ = filecmp.cmpfiles(PROJECT_ROOT, SOURCES[COMPILED], names, shallow=False)
-    return equal == names
+@cache
+def update_compiled() -> Path:
+    """Compile the sources if they have changed, and return the build. Exit if that fails."""
+    try:
+        return engine_builder.build(EngineBuilds())
+    except engine_builder.BuildFailed as error:
+        raise SystemExit(f"{error}. To measure without it, pass --builds {INTERPRETED}.") from error
 
 
-def update_compiled() -> None:
-    """Compile the sources if they have changed. Exit if that fails."""
-    if not _is_compiled_current() and subprocess.call(["make", "compile"], cwd=PROJECT_ROOT):
-        raise SystemExit(f"The compilation failed. To measure without it, pass --builds {INTERPRETED}.")
+def environment(build: str) -> dict[str, str]:
+    """Return the variables with which a node, or a command that starts nodes, runs ``build``."""
+    return {ENGINE_VARIABLE: str(update_compiled()) if build == COMPILED else ""}
 
 
 def verify(control: ControlClient, node: str, build: str) -> None:
@@ -61,11 +57,8 @@ class BuildCluster(Cluster):
     """A cluster whose nodes are verified to run ``build``."""
 
     def __init__(self, home: Path, nodes: int, build: str, env: dict[str, str] | None = None) -> None:
-        super().__init__(home, nodes, env)
+        super().__init__(home, nodes, {**environment(build), **(env or {})})
         self.build = build
-
-    def source_of(self, name: str) -> Path:
-        return SOURCES[self.build]
 
     def snapshot(self, node: str | None = None) -> dict[str, Any]:
         # Otherwise every step would wait minutes for a build that cannot start.

@@ -45,7 +45,7 @@ def on_machines(broker: str) -> Iterator[Deployment]:
         first, *others = machines.all
         if broker in BUILDS:
             for machine in machines.all:
-                machine.source = builds.SOURCES[broker]
+                machine.settings |= builds.environment(broker)
             first.run_nodes(MQ_HOST=first.address, MQ_NODES="1")
             for other in others:
                 other.join(first)

@@ -95,7 +95,7 @@ def test_scheduled_rows_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_node_of_the_wrong_build_is_not_measured(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(builds.SOURCES, COMPILED, builds.SOURCES[INTERPRETED])
+    monkeypatch.setattr(builds, "environment", lambda build: {})
 
     with (
         pytest.raises(MeasurementError, match="node1 runs the interpreted build"),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +11,9 @@ from typing import Final
 
 import pytest
 
-from compile_engine import ENGINE
+from brokers.embedded.engine import ENGINE_VARIABLE
+from brokers.embedded.supervisor.engine_builds import SHARED_LIBRARY
+from compile_engine import SOURCE_ROOT
 
 TIMEOUT_S: Final = 1000
 SIMULATIONS: Final = {
@@ -47,12 +48,12 @@ SUITES: Final = {
 }
 
 
-def run_python(tree: Path, *arguments: str, **env: str) -> str:
-    """Run Python on the sources in ``tree`` and return its output. Fail the test if it fails."""
+def run_python(engine: Path | None, *arguments: str, **env: str) -> str:
+    """Run Python with ``engine`` (None: interpreted) and return its output. Fail the test if it fails."""
     result = subprocess.run(
         [sys.executable, *arguments],
-        cwd=tree,
-        env={**os.environ, "PYTHONPATH": str(tree), "PYTHONFAULTHANDLER": "1", **env},
+        cwd=SOURCE_ROOT,
+        env={**os.environ, ENGINE_VARIABLE: str(engine or ""), "PYTHONFAULTHANDLER": "1", **env},
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,
@@ -61,15 +62,7 @@ def run_python(tree: Path, *arguments: str, **env: str) -> str:
     return result.stdout
 
 
-@pytest.fixture(scope="module")
-def interpreted_tree(compiled_tree: Path) -> Path:
-    """The same files without the extensions. The checkout would send another version, which includes its commit."""
-    copy = compiled_tree.with_name("interpreted")
-    shutil.copytree(compiled_tree, copy, symlinks=True, ignore=shutil.ignore_patterns("*.so"))
-    return copy
-
-
-def test_the_nodes_of_a_test_cluster_run_compiled_code(compiled_tree: Path, tmp_path: Path) -> None:
+def test_the_nodes_of_a_test_cluster_run_compiled_code(compiled_engine: Path, tmp_path: Path) -> None:
     script = """
 import pathlib, sys
 from tests.cluster.harness import Cluster
@@ -77,20 +70,18 @@ with Cluster(pathlib.Path(sys.argv[1]), nodes=1) as cluster:
     cluster.start()
     print(pathlib.Path(f"/proc/{cluster.pid('node1')}/maps").read_text())
 """
-    maps = run_python(compiled_tree, "-c", script, str(tmp_path / "home"))
-    assert f"{compiled_tree / ENGINE}/native__mypyc." in maps
+    maps = run_python(compiled_engine, "-c", script, str(tmp_path / "home"))
+    assert str(compiled_engine / SHARED_LIBRARY) in maps
 
 
 @pytest.mark.parametrize(
     "workload",
     [pytest.param(name, marks=() if name in CI_SIMULATIONS else pytest.mark.slow) for name in SIMULATIONS],
 )
-def test_both_builds_produce_the_same_history(
-    compiled_tree: Path, interpreted_tree: Path, workload: str
-) -> None:
+def test_both_builds_produce_the_same_history(compiled_engine: Path, workload: str) -> None:
     interpreted, compiled = (
-        REAL_VALUES.sub("", run_python(root, "-m", *SIMULATIONS[workload].split())).splitlines()
-        for root in (interpreted_tree, compiled_tree)
+        REAL_VALUES.sub("", run_python(engine, "-m", *SIMULATIONS[workload].split())).splitlines()
+        for engine in (None, compiled_engine)
     )
     assert compiled == interpreted != []
 
@@ -98,6 +89,6 @@ def test_both_builds_produce_the_same_history(
 @pytest.mark.parametrize(
     "suite", ["failover", *(pytest.param(name, marks=pytest.mark.slow) for name in ("cluster", "unit"))]
 )
-def test_selected_tests_pass_on_the_compiled_build(compiled_tree: Path, tmp_path: Path, suite: str) -> None:
+def test_selected_tests_pass_on_the_compiled_build(compiled_engine: Path, tmp_path: Path, suite: str) -> None:
     options = f"--basetemp={tmp_path / 'tests'}", "--exitfirst"
-    run_python(compiled_tree, "-m", "pytest", *options, *SUITES[suite], MQ_HOME=str(tmp_path))
+    run_python(compiled_engine, "-m", "pytest", *options, *SUITES[suite], MQ_HOME=str(tmp_path))

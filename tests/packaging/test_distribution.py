@@ -21,7 +21,7 @@ from brokers.embedded.engine import RELEASE
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import ADMIN, RunProcess, WebSession
-from tests.prerequisites import skip_loudly
+from tests.prerequisites import require_program, skip_loudly
 from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
@@ -96,9 +96,22 @@ def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def venv(dist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A new virtual environment with only the wheel and its dependencies."""
-    directory = tmp_path_factory.mktemp("venv")
-    execute(sys.executable, "-m", "venv", directory, cwd=directory)
     (wheel,) = dist.glob("*.whl")
+    return install(wheel, tmp_path_factory.mktemp("venv"))
+
+
+@pytest.fixture(scope="module")
+def compiled_venv(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Like ``venv``, with the platform wheel that the release procedure builds from the sdist."""
+    require_program("gcc", "gcc python3-dev")
+    source = copy_source(tmp_path_factory.mktemp("source"))
+    execute(sys.executable, "-m", "build", cwd=source, env={"MQCONSOLE_BUILD": "compiled"})
+    (wheel,) = source.glob("dist/*-linux_*.whl")
+    return install(wheel, tmp_path_factory.mktemp("venv"))
+
+
+def install(wheel: Path, directory: Path) -> Path:
+    execute(sys.executable, "-m", "venv", directory, cwd=directory)
     execute("pip", "install", "--no-compile", wheel, cwd=directory, env={"PATH": str(directory / "bin")})
     return directory
 
@@ -145,7 +158,11 @@ def test_requested_build_never_falls_back(tmp_path: Path, build: str, target: st
     assert not list(tmp_path.glob("*.whl"))
 
 
-def test_installed_wheel_runs_the_broker_and_the_console(venv: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("installation", "build"), [("venv", "interpreted"), ("compiled_venv", "compiled")])
+def test_installed_wheel_runs_the_broker_and_the_console(
+    installation: str, build: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    venv: Path = request.getfixturevalue(installation)
     home = tmp_path / "home"
     workdir = tmp_path / "work"
     home.mkdir()
@@ -166,7 +183,7 @@ def test_installed_wheel_runs_the_broker_and_the_console(venv: Path, tmp_path: P
     data = home / ".local" / "share" / "mqconsole"
     installed_files = list_files(venv)
 
-    assert execute("mqconsole", "--version", cwd=workdir, env=env) == f"mqconsole {RELEASE} (interpreted)\n"
+    assert execute("mqconsole", "--version", cwd=workdir, env=env) == f"mqconsole {RELEASE} ({build})\n"
     assert str(data) in execute("mqconsole", "--help", cwd=workdir, env=env)
     assert not list(home.iterdir())
 
@@ -175,7 +192,7 @@ def test_installed_wheel_runs_the_broker_and_the_console(venv: Path, tmp_path: P
     url = f"http://localhost:{http_port}"
     run = RunProcess(tmp_path / "run", amqp_port, http_port, ("mqconsole", "run"), workdir, **env)
     try:
-        run.wait_until_up()
+        assert f"  Engine     {build}\n" in run.wait_until_up()
         with pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", amqp_port)) as connection:
             channel = connection.channel()
             channel.confirm_delivery()

@@ -148,7 +148,7 @@ OUTSIDE_THE_SCHEMA: Final = {
         "node.queues.scrub",
     ),
     "a view of a described value": ("core.queue.group_index",),
-    "read by the same release": ("supervisor.fork_server", "supervisor.home"),
+    "read by the same release": ("supervisor.engine_builds", "supervisor.fork_server", "supervisor.home"),
     "a hint that expires": ("node.cluster.discovery", "node.disk_scan"),
 }
 """The modules and packages that call an encoder or define a ``Struct``, by the reason for omitting them."""

@@ -24,6 +24,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.processes import node_name
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.features.demo import shop
+from mqconsole.paths import SOURCE_ROOT
 from tests.applications.fleet import Fleet
 from tests.bench import builds
 from tests.bench.processes import descendants
@@ -60,8 +61,7 @@ HISTORY_RETENTION_MS: Final = 60_000
 BACKLOG_TTL_MS: Final = 300_000
 VERIFIED_QUEUE: Final = "soak.verified"
 SEGMENT_FILE_PATTERN: Final = re.compile(r"/log/\d+\.")
-SOURCE: Final = builds.SOURCES[COMPILED]
-MANAGE: Final = (sys.executable, str(SOURCE / "manage.py"))
+MANAGE: Final = (sys.executable, str(SOURCE_ROOT / "manage.py"))
 
 
 def _process_name(home: Path, pid: int) -> str:
@@ -110,17 +110,16 @@ class Soak:
     """A primary with three nodes, the console, the archive and the demo, and a standby with one node."""
 
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
+        engine = builds.environment(COMPILED)
         self.mqtt_port = free_base_port(3)
         self.stack = stack = Stack(
-            directory / "primary", (*MANAGE, "run"), PYTHONPATH=str(SOURCE), MQ_MQTT_PORT=str(self.mqtt_port)
+            directory / "primary", (*MANAGE, "run"), MQ_MQTT_PORT=str(self.mqtt_port), **engine
         )
         cleanup.callback(stack.close)
         home = directory / "standby"
         port = free_base_port(1)
         self.standby = SupervisedCluster(home, 1, base=port)
-        standby = RunProcess(
-            home, port, free_port(), (*MANAGE, "cluster", "run"), PYTHONPATH=str(SOURCE), MQ_NODES="1"
-        )
+        standby = RunProcess(home, port, free_port(), (*MANAGE, "cluster", "run"), MQ_NODES="1", **engine)
         cleanup.callback(remove_home, home)
         cleanup.callback(standby.interrupt)
         self.standby.wait_for_quorum()
@@ -156,7 +155,7 @@ class Soak:
 
     def _manage(self, *arguments: str) -> str:
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("MQ_")}
-        env = {**inherited, "PYTHONPATH": str(SOURCE), "MQ_HOME": str(self.stack.home)}
+        env = {**inherited, "MQ_HOME": str(self.stack.home)}
         return subprocess.check_output([*MANAGE, *arguments], env=env, text=True)
 
     def processes(self) -> dict[str, list[int]]:

@@ -33,7 +33,7 @@ def run_cli(home: Path, *arguments: str, **variables: str) -> subprocess.Complet
     return subprocess.run(
         [sys.executable, "-m", "mqconsole", *arguments],
         cwd=paths.SOURCE_ROOT,
-        env={"MQ_HOME": str(home), **variables},
+        env={"MQ_HOME": str(home), "MQCONSOLE_BUILD": "interpreted", **variables},
         capture_output=True,
         text=True,
         timeout=WAIT_TIMEOUT_S,

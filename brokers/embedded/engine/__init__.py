@@ -8,10 +8,20 @@ The glossary in ``docs/internals/architecture.md`` defines terms such as group, 
 tick.
 """
 
+import fcntl
+import os
 from pathlib import Path
 
 RELEASE = "1.0.0"
 """The release's version number, which is defined only here. The package build reads it too."""
+
+ENGINE_VARIABLE = "MQCONSOLE_ENGINE"
+"""The environment variable that names a build to import this package's modules from. See decision 0171."""
+
+if _build := os.environ.get("MQCONSOLE_ENGINE"):
+    # The descriptor stays open: a build is not deleted while a process can still import from it.
+    fcntl.flock(os.open(_build, os.O_RDONLY), fcntl.LOCK_SH)
+    __path__ = [os.path.join(_build, *__name__.split("."))]
 
 
 def _commit(git: Path) -> str:

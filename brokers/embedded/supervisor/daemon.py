@@ -36,7 +36,7 @@ from brokers.embedded.supervisor.admission import check_node_ports, request_admi
 from brokers.embedded.supervisor.archiver import supervise_archiver
 from brokers.embedded.supervisor.formation import run_machine
 from brokers.embedded.supervisor.home import HomeLock, Layout, check_ports, terminate_orphaned_nodes
-from brokers.embedded.supervisor.nodes import broker_ports, follow_membership, start_broker
+from brokers.embedded.supervisor.nodes import broker_ports, maintain_nodes, start_broker
 from brokers.embedded.supervisor.supervisor import StartFailed, StopRequested, Supervisor
 
 _INVITATION: Final = re.compile(r"\[?(?P<host>[\w.:-]+)\]?:(?P<port>\d+)/(?P<name>\w+)\.(?P<secret>[\w-]+)")
@@ -154,12 +154,13 @@ async def supervise_nodes(config: ClusterConfig) -> int:
 async def _serve(supervisor: Supervisor, config: ClusterConfig) -> int:
     code = 0
     try:
-        await supervisor.until_stopped(start_broker(supervisor, config))
+        build = await supervisor.until_stopped(start_broker(supervisor, config))
         if (url := http_api.url(config)) is not None:
             supervisor.report(f"the management API is at {url}")
+        supervisor.report(f"the engine is {build}")
         supervisor.report("the cluster is ready")
         async with supervise_archiver(supervisor, config.home):
-            await follow_membership(supervisor, config)
+            await maintain_nodes(supervisor, config)
     except StopRequested:
         supervisor.report("stopped before the cluster was ready")
     except StartFailed as failure:

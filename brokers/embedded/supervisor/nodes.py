@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Final
 
+from brokers.embedded.engine import ENGINE_VARIABLE
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient, client_tls, endpoints_of
 from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.supervisor import http_api
-from brokers.embedded.supervisor.child import WITHOUT_CONSOLE_SECRETS, ProcessSpec, python_command
+from brokers.embedded.supervisor.child import (
+    WITHOUT_CONSOLE_SECRETS,
+    Process,
+    ProcessSpec,
+    execute,
+    python_command,
+)
 from brokers.embedded.supervisor.diagnosis import diagnose
+from brokers.embedded.supervisor.engine_builder import build_in_background
+from brokers.embedded.supervisor.engine_builds import EngineBuilds
 from brokers.embedded.supervisor.home import Port, cluster_ports
 from brokers.embedded.supervisor.node_exits import ExitRecorder
 from brokers.embedded.supervisor.remote_guest import warn_about_remote_guest
@@ -39,8 +49,16 @@ def node_process_spec(config: ClusterConfig, name: str) -> ProcessSpec:
         ),
         env=WITHOUT_CONSOLE_SECRETS,
         grace_period_s=NODE_GRACE_PERIOD_S,
+        spawn=_execute_current_build,
         observer=ExitRecorder(config.home, name),
     )
+
+
+def _execute_current_build(spec: ProcessSpec) -> Process:
+    # Each restart selects the build again, because the checkout may have been edited, or compiled.
+    if (build := EngineBuilds().select()) is not None:
+        spec = replace(spec, env={**spec.env, ENGINE_VARIABLE: str(build)})
+    return execute(spec)
 
 
 def has_quorum(snapshot: api.Snapshot) -> bool:
@@ -58,19 +76,25 @@ def broker_ports(config: ClusterConfig) -> list[Port]:
     return [*cluster_ports(config), *http_api.required_ports(config)]
 
 
-async def start_broker(supervisor: Supervisor, config: ClusterConfig, console: Port | None = None) -> None:
-    """Start this machine's nodes and their management API, and wait until both serve. Raises StartFailed."""
+async def start_broker(supervisor: Supervisor, config: ClusterConfig, console: Port | None = None) -> str:
+    """Start this machine's nodes and their management API, and wait until both serve.
+
+    Returns the build that the nodes report, such as "compiled". Raises StartFailed.
+    """
     api = await http_api.start(supervisor, config, console)
-    await start_nodes(supervisor, config)
+    snapshot = await start_nodes(supervisor, config)
     await http_api.wait_until_listening(api, config)
     await warn_about_remote_guest(supervisor, config)
     if env.MQ_CONTAINER:
         for line in format_startup_lines(config):
             supervisor.report(line)
+    local_names = {node.name for node in config.local_nodes}
+    builds = {node.build for node in snapshot.nodes if node.build and node.name in local_names}
+    return " and ".join(sorted(builds)) or "unknown"
 
 
-async def start_nodes(supervisor: Supervisor, config: ClusterConfig) -> None:
-    """Start this machine's nodes, wait for a quorum, then wait briefly for the other nodes.
+async def start_nodes(supervisor: Supervisor, config: ClusterConfig) -> api.Snapshot:
+    """Start this machine's nodes, wait for a quorum and briefly for the other nodes, and return their state.
 
     Raises StartFailed, with log excerpts, if a node keeps crashing or no quorum forms within
     ``QUORUM_TIMEOUT_S``. If the cluster spans several machines, this waits indefinitely, because the other
@@ -96,7 +120,7 @@ async def start_nodes(supervisor: Supervisor, config: ClusterConfig) -> None:
             status = error.text
         else:
             if are_all_nodes_ready(snapshot):
-                return
+                return snapshot
             is_serving_locally = any(node.running and node.name in local_names for node in snapshot.nodes)
             if straggler_deadline is None and has_quorum(snapshot) and is_serving_locally:
                 straggler_deadline = loop.time() + STRAGGLER_TIMEOUT_S
@@ -124,9 +148,20 @@ async def start_nodes(supervisor: Supervisor, config: ClusterConfig) -> None:
     missing = [child for child in children if child.spec.name in unready_names]
     log_excerpts = "".join(f"\n  {child.spec.name}:{last_lines(child, 1)}" for child in missing)
     supervisor.report(f"the cluster has a quorum, but not all nodes are ready: {status}{log_excerpts}")
+    return snapshot
 
 
 _MEMBERSHIP_POLL_INTERVAL_S: Final = 0.5
+
+
+async def maintain_nodes(supervisor: Supervisor, config: ClusterConfig) -> None:
+    """Follow the membership until a stop signal arrives, and meanwhile compile a checkout's engine."""
+    compilation = supervisor.watch("compiling the engine", build_in_background(supervisor))
+    try:
+        await follow_membership(supervisor, config)
+    finally:
+        compilation.cancel()
+        await asyncio.wait([compilation])
 
 
 async def follow_membership(supervisor: Supervisor, config: ClusterConfig) -> None:

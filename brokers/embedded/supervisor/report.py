@@ -20,7 +20,6 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from brokers.embedded.engine import __version__, secret_files
-from brokers.embedded.engine.build_info import BUILD
 from brokers.embedded.engine.config import ClusterConfig, ConfigError
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.client import ControlClient
@@ -31,6 +30,7 @@ from brokers.embedded.engine.json_log import format_timestamp
 from brokers.embedded.engine.log_files import log_dir, read_node_log
 from brokers.embedded.supervisor.config_check import check_configuration
 from brokers.embedded.supervisor.diagnosis import diagnose
+from brokers.embedded.supervisor.engine_builds import node_build
 from brokers.embedded.supervisor.home import HomeLock
 from brokers.embedded.supervisor.redaction import format_log, redact
 from brokers.system.environment import VARIABLES, env
@@ -156,7 +156,7 @@ def _find_secrets(home: Path, add: Write) -> None:
 
 
 def _write_versions(write: Write) -> None:
-    write(f"mqconsole {__version__} ({BUILD})\nPython {platform.python_version()}")
+    write(f"mqconsole {__version__} ({node_build()})\nPython {platform.python_version()}")
     write(f"{platform.system()} {platform.release()} {platform.machine()}, {os.cpu_count()} CPUs")
     for library in LIBRARIES:
         write(f"{library} {metadata.version(library)}")

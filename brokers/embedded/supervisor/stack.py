@@ -31,7 +31,7 @@ from brokers.embedded.supervisor.home import (
     check_ports,
     terminate_orphaned_nodes,
 )
-from brokers.embedded.supervisor.nodes import broker_ports, follow_membership, start_broker
+from brokers.embedded.supervisor.nodes import broker_ports, maintain_nodes, start_broker
 from brokers.embedded.supervisor.supervisor import StartFailed, StopRequested, Supervisor, run_together
 from brokers.system.environment import env
 
@@ -85,7 +85,7 @@ async def _run(options: Options, supervisor: Supervisor, config: ClusterConfig) 
             else:
                 await supervisor.until_stopped(stack.start())
                 console_task = supervisor.watch("checking for a takeover", stack.follow_console_host())
-            await follow_membership(supervisor, config)
+            await maintain_nodes(supervisor, config)
     except StopRequested:
         supervisor.report("stopped before startup completed")
     finally:
@@ -105,6 +105,7 @@ class _Stack:
         self._supervisor = supervisor
         self._is_exclusive = False
         self._remote_host = ""
+        self._build = "unknown"
         variables = {"MQ_AMQP_PORT": str(config.local_nodes[0].amqp)}
         self._create_console = partial(ConsoleProcesses, supervisor, config.home, options.web, variables)
         self.console = self._create_console()
@@ -176,7 +177,7 @@ class _Stack:
                 self._supervisor.report(f"warning: the management port cannot lead to the console: {error}")
 
     async def _start_nodes(self, console: Port | None) -> None:
-        await start_broker(self._supervisor, self._config, console)
+        self._build = await start_broker(self._supervisor, self._config, console)
         if console is not None:
             self._supervisor.report("the cluster is ready; preparing the console")
 
@@ -220,6 +221,7 @@ class _Stack:
             f"\n{self.console.format_banner(http_api.console_url(self._config))}"
             f"  AMQP       {_amqp_url(self._config, first)}{amqp_note}\n"
             f"{''.join(_format_protocol_ports(self._config))}{api}{demo if has_demo else ''}"
+            f"  Engine     {self._build}\n"
             "  Stop       Ctrl-C\n"
         )
 

@@ -17,12 +17,12 @@ from django.conf import settings
 from brokers.adapters.compat import releases, supported
 from brokers.adapters.compat.definitions import MIRRORING_KEYS
 from brokers.adapters.installation import (
-    BUILD,
     MAX_QUEUES,
     RABBITMQ_MAX_MESSAGE_BYTES,
     SUPPORTED_PLUGINS,
     configured_installation,
     is_loopback,
+    node_build,
 )
 from brokers.adapters.interfaces.clients import Connection
 from brokers.adapters.interfaces.cluster import Cluster
@@ -465,7 +465,7 @@ class Assessment:
             yield Finding("ok", "message-size", text % values)
 
     def _rates(self) -> Finding:
-        planned = PLANNED_RATES_PER_S[BUILD]
+        planned = PLANNED_RATES_PER_S[node_build()]
         messages = sum(max(queue.publish_rate or 0, queue.deliver_rate or 0) for queue in self._queues)
         received = sum(connection.receive_rate or 0 for connection in self._connections)
         max_received = planned["64-kib"] * (64 << 10)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -52,6 +53,14 @@ def test_node_page_shows_resource_usage_and_queues(
     assert "hx-get" not in html.split('id="node-usage"')[0].split("page-head")[1]
     assert "nodes/node1/drain/" in get_html(operator, "nodes/node1/")
     assert viewer.get(f"{CLUSTER_URL}nodes/node9/").status_code == 404
+
+
+def test_pages_name_the_build_of_a_node_that_reports_one(viewer: Client, fake: FakeCluster) -> None:
+    fake.nodes[1] = node(1, build="compiled")
+    fake.nodes[2] = node(2, build="interpreted")
+
+    assert re.findall(r"(\w+) engine", get_html(viewer, "nodes/")) == ["compiled", "interpreted"]
+    assert "compiled engine" in get_html(viewer, "nodes/node1/")
 
 
 def test_a_node_that_is_down_has_a_page(viewer: Client, fake: FakeCluster) -> None:

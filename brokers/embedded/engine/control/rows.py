@@ -199,6 +199,8 @@ class Node:
     fsync_ms: float | None = None
     loop_delay_ms: float | None = None
     version: str | None = None
+    build: str | None = None
+    """``compiled`` or ``interpreted``. None for RabbitMQ, and for a node that runs release 1.0.0."""
     alarms: tuple[str, ...] = ()
     """Active resource alarms (``memory``, ``disk``), which block publishers."""
     fenced: Mapping[str, str] = field(default_factory=dict)

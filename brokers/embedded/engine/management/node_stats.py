@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from brokers.embedded.engine import __version__
+from brokers.embedded.engine.build_info import BUILD
 from brokers.embedded.engine.control import rows
 from brokers.embedded.engine.control.join_secret import JoinSecret
 from brokers.embedded.engine.control.rows import BucketCounts, NodeState
@@ -218,6 +219,7 @@ class Statistics(Component):
             awaits_standby=self._guard.is_hold_reported,
             waiting_leaders=self._queues.leaders.report_waits(),
             version=__version__,
+            build=BUILD,
             alarms=tuple(sorted(self._alarms.active)),
             fenced=self._queues.fences.report(),
             learning=sum(group in by_group for group in self._replication.multi.learner_groups),

@@ -9,7 +9,7 @@ from typing import ClassVar, Final
 from pydantic import Field
 
 from brokers import models
-from brokers.adapters.installation import BUILD
+from brokers.adapters.installation import node_build
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.nodes import Nodes
 from brokers.domain.counts import Count
@@ -293,7 +293,7 @@ def _upgrade_instructions(machine: Machine, version: str) -> str:
         "machine": machine.address,
         "version": version or _("the new version"),
     }
-    return f"{text}\n{format_upgrade_command(version, machine.start, BUILD)}"
+    return f"{text}\n{format_upgrade_command(version, machine.start, node_build())}"
 
 
 def _return_machine_to_service(control: Nodes, machine: Machine) -> None:

@@ -82,7 +82,7 @@ def main() -> int:
     parser.add_argument("--bug", default="", help="plant a bug from mutations.py")
     options = parser.parse_args()
     if BUILD == "compiled":
-        parser.error("calls within the compiled build cannot be counted; run this in the checkout")
+        parser.error("calls within the compiled build cannot be counted; unset MQCONSOLE_ENGINE")
     names = options.only or list(WORKLOADS)
     if options.update:
         if options.only and options.baseline == BASELINE_FILE:
