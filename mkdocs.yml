@@ -66,6 +66,7 @@ nav:
           - guides/history.md
           - guides/dead-letters.md
           - guides/celery.md
+          - guides/application-tests.md
       - Deployment:
           - guides/production.md
           - guides/protocol-listeners.md

@@ -63,6 +63,7 @@ GROUPS: Final[dict[str, tuple[Subcommand, ...]]] = {
         Subcommand("demo", "Run a demo shop with real traffic, or remove it", needs_database=False),
         Subcommand("cluster", "Start, stop, inspect or extend the broker alone", uses_django=False),
         Subcommand("adopt", "Assess a live RabbitMQ cluster, and migrate it", needs_database=False),
+        Subcommand("testbroker", "Run a temporary broker for an application's tests", uses_django=False),
     ),
     "Messages and operations": (
         Subcommand("messages", "List or search the messages of queues"),
@@ -164,6 +165,8 @@ def _dispatch(name: str, arguments: list[str]) -> None:
         _fail(f"unknown command '{name}'.{hint} Run '{PROGRAM} --help' for a list of commands.", EXIT_USAGE)
     elif [name, *arguments] == ["config", "check"]:
         _check_configuration()
+    elif name == "testbroker":  # It ignores the environment's settings, so invalid ones must not stop it.
+        load_command(name).run_from_argv([PROGRAM, name, *arguments])
     elif name == "cluster" and arguments and arguments[0] in lifecycle.ACTIONS:
         lifecycle.main(f"{PROGRAM} cluster", arguments, paths.data_dir())
     elif HELP_OPTIONS.isdisjoint(arguments):

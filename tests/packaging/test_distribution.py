@@ -19,6 +19,7 @@ import pytest
 
 from brokers.embedded.engine import RELEASE
 from brokers.embedded.supervisor.child import PROJECT_ROOT
+from tests.cluster.application_tests import run_documented_recipe
 from tests.cluster.harness import free_base_port, free_port
 from tests.cluster.stack import ADMIN, RunProcess, WebSession
 from tests.prerequisites import require_program, skip_loudly
@@ -225,6 +226,10 @@ def test_installed_wheel_runs_the_broker_and_the_console(
     for log in (data / "logs").glob("*.log"):
         assert log.read_text().count("--- started as pid") <= 1, f"restarted: {log.read_text()}"
     assert list_files(venv) == installed_files
+
+
+def test_documented_fixture_works_with_a_separate_installation(venv: Path, tmp_path: Path) -> None:
+    run_documented_recipe(venv / "bin" / "mqconsole", tmp_path / "application")
 
 
 def test_documented_install_commands_work(venv: Path, tmp_path: Path) -> None:
