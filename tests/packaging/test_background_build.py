@@ -91,7 +91,8 @@ def test_build_has_idle_priority_and_ends_with_the_supervisor(checkout: Checkout
         f"import os, signal; open('{pid_file}', 'w').write(str(os.getpid())); signal.pause()"
     )
     run = checkout.start()
-    pid = int(until(lambda: pid_file.exists() and pid_file.read_text(), "the compiler runs"))
+    until(lambda: pid_file.exists() and pid_file.read_text(), "the compiler runs")
+    pid = int(pid_file.read_text())
     assert os.sched_getscheduler(pid) == os.SCHED_IDLE
 
     run.process.send_signal(stop_signal)
