@@ -200,6 +200,7 @@ def _engine_patches(rng: random.Random) -> dict[str, dict[str, Any]]:
         "management.node_stats": {
             "machine_boot_id": lambda: 1,
             "resident_bytes": lambda: 50 << 20,
+            "BUILD": "interpreted",  # Both builds must send the same bytes.
             "os": SimpleNamespace(stat=lambda folder: SimpleNamespace(st_size=1), getpid=lambda: 1),
         },
     }
