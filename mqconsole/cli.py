@@ -63,6 +63,7 @@ GROUPS: Final[dict[str, tuple[Subcommand, ...]]] = {
         Subcommand("demo", "Run a demo shop with real traffic, or remove it", needs_database=False),
         Subcommand("cluster", "Start, stop, inspect or extend the broker alone", uses_django=False),
         Subcommand("adopt", "Assess a live RabbitMQ cluster, and migrate it", needs_database=False),
+        Subcommand("testbroker", "Run a temporary broker for an application's tests", uses_django=False),
     ),
     "Messages and operations": (
         Subcommand("messages", "List or search the messages of queues"),
@@ -151,9 +152,7 @@ def _dispatch(name: str, arguments: list[str]) -> None:
     if name in HELP_OPTIONS:
         print(format_help())
     elif name == "--version":
-        from brokers.embedded.engine.build_info import BUILD
-
-        print(f"{PROGRAM} {__version__} ({BUILD})")
+        _print_version()
     elif name in RABBITMQ_TOOLS:
         from brokers.embedded.ctl.main import run
         from mqconsole import report_command
@@ -166,6 +165,8 @@ def _dispatch(name: str, arguments: list[str]) -> None:
         _fail(f"unknown command '{name}'.{hint} Run '{PROGRAM} --help' for a list of commands.", EXIT_USAGE)
     elif [name, *arguments] == ["config", "check"]:
         _check_configuration()
+    elif name == "testbroker":  # It ignores the environment's settings, so invalid ones must not stop it.
+        load_command(name).run_from_argv([PROGRAM, name, *arguments])
     elif name == "cluster" and arguments and arguments[0] in lifecycle.ACTIONS:
         lifecycle.main(f"{PROGRAM} cluster", arguments, paths.data_dir())
     elif HELP_OPTIONS.isdisjoint(arguments):
@@ -175,6 +176,15 @@ def _dispatch(name: str, arguments: list[str]) -> None:
         with tempfile.TemporaryDirectory() as scratch:
             os.environ["MQ_HOME"] = scratch
             _run(SUBCOMMANDS[name], arguments)
+
+
+def _print_version() -> None:
+    from brokers.embedded.supervisor.engine_builds import node_build
+
+    try:
+        print(f"{PROGRAM} {__version__} ({node_build()})")
+    except ConfigError as error:
+        _fail(f"invalid configuration: {error}")
 
 
 def prepare_environment(command_line: Sequence[str] = ()) -> None:

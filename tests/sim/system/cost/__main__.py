@@ -107,7 +107,7 @@ def main() -> int:
     parser.add_argument("--bug", default="", help="plant a bug from mutations.py")
     options = parser.parse_args()
     if BUILD == "compiled":
-        parser.error("calls within the compiled build cannot be counted; run this in the checkout")
+        parser.error("calls within the compiled build cannot be counted; unset MQCONSOLE_ENGINE")
     if options.trace:
         print(trace_lone_message(), end="", flush=True)
         os._exit(0)  # The simulated threads never end, and their cleanup needs a running loop.
