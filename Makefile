@@ -27,7 +27,7 @@ help:
 	@echo "make release-check  run every deterministic check on this commit, and write a report with one verdict"
 	@echo "make fuzz   search for new faults with fresh seeds for MINUTES=$(MINUTES); ARGS=--help lists options"
 	@echo "make lint   run the linters"
-	@echo "make bench  benchmark both builds beside RabbitMQ 4.2 (about an hour) and update the documentation; BENCH_ARGS=--help lists options"
+	@echo "make bench  benchmark both builds beside RabbitMQ 4.2 (about 40 minutes) and update the documentation; BENCH_ARGS=--help lists options"
 	@echo "make bench-startup  benchmark the first start and the idle memory"
 	@echo "make bench-console  benchmark the console with 10,000 queues, 200 open browsers and a million messages"
 	@echo "make soak   run applications and faults for two hours, and check for lost jobs and growing resource use; ARGS=--help lists options"

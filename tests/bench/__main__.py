@@ -28,7 +28,14 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
     add = parser.add_argument
     names = ", ".join(runner.SELECTORS)
-    add("--only", nargs="+", default=[], choices=runner.SELECTORS, metavar="NAME", help=f"any of: {names}")
+    add(
+        "--only",
+        nargs="+",
+        default=[],
+        choices=runner.SELECTORS,
+        metavar="NAME",
+        help=f"any of: {names} (default: all but sweeps and standby)",
+    )
     add("--runs", type=int, default=3, help="runs of each table row (default: %(default)s)")
     add("--builds", nargs="+", default=[], choices=results.BUILDS, help="builds of mqconsole (default: both)")
     add(

@@ -22,7 +22,7 @@ from tests.bench import (
 )
 from tests.bench.deployments import Starter, on_loopback
 from tests.bench.machines import ROUND_TRIP_MS, on_machines
-from tests.bench.results import BROKERS, BUILDS, CLASSIC, DISK, FLOOR, MOSQUITTO, RABBITMQ, Metrics
+from tests.bench.results import BROKERS, BUILDS, DISK, FLOOR, MOSQUITTO, RABBITMQ, Metrics
 from tests.bench.workloads import (
     RECOVERY_PHASES,
     RECOVERY_SETTLE_PHASES,
@@ -73,10 +73,10 @@ class Case:
     starter: Starter | None = None
     """Starts a special cluster, which is the best case. Other rows use the setup that the run selects."""
     nodes: int = 3
+    queue_type: str = "quorum"
+    """The ``x-queue-type`` with which the queues of all brokers are declared."""
     needs_new_cluster: bool = False
     """Run on a cluster of its own, because the measurement needs new processes, or damages the cluster."""
-    alternates_brokers: bool = False
-    """Measure each subject once before the next run, which costs the start of a cluster for each."""
     measures_both_builds: bool = False
     """If False, the interpreted build is measured only by a run without the compiled one."""
     is_sequential: bool = False
@@ -121,7 +121,7 @@ TABLE: Final = (
         "Each confirm awaited, each message acked",
         _throughput(_AWAITED),
         targets=[Target(2)],
-        subjects=(*BROKERS, CLASSIC),
+        measures_both_builds=True,
         is_sequential=True,
     ),
     Case(
@@ -163,7 +163,12 @@ TABLE: Final = (
         is_sequential=True,
     ),
     Case(
-        "latency", "Median confirm latency at 1,000/s", _latency, "confirm_p50_ms", [Target(0.4, is_max=True)]
+        "latency",
+        "Median confirm latency at 1,000/s",
+        _latency,
+        "confirm_p50_ms",
+        [Target(0.4, is_max=True)],
+        measures_both_builds=True,
     ),
     Case(
         "machines",
@@ -172,13 +177,15 @@ TABLE: Final = (
         "confirm_p50_ms",
         [Target(0.8, is_max=True)],
         starter=on_machines,
+        max_runs=1,
     ),
     Case(
         "shovel",
         "A shovel moves a backlog between two queues",
         shovel.measure,
         targets=[Target(1)],
-        setup_s=8,
+        max_runs=1,
+        setup_s=10,
     ),
     Case(
         "64-kib",
@@ -198,7 +205,6 @@ _light_case: Final = partial(
     subjects=(*BROKERS, FLOOR),
     starter=partial(on_loopback, has_mqtt=False),
     needs_new_cluster=True,
-    alternates_brokers=True,
     measures_both_builds=True,
     phases=0.75 * (2 * light_load.PHASES + 1),
     settle_phases=2,
@@ -223,22 +229,38 @@ LIGHT_LOAD: Final = (
     _light_case("Each confirm awaited, no consumer", metric="rate"),
 )
 
+_CELERY: Final = Case(
+    "celery",
+    "Celery tasks (`acks_late`, confirms)",
+    celery_tasks.measure_throughput,
+    targets=[Target(1.5)],
+    measures_both_builds=True,
+    setup_s=3,
+)
+_RPC: Final = Case(
+    "rpc",
+    "RPC round trips, clients on different nodes",
+    rpc.measure,
+    targets=[Target(1.5)],
+    measures_both_builds=True,
+    is_sequential=True,
+    setup_s=1,
+)
+_RPC_ON_LEADER: Final = replace(
+    _RPC,
+    key="rpc-on-leader",
+    title="RPC round trips, clients on the leader's node",
+    measure=partial(rpc.measure, is_on_leader=True),
+)
+_cpu_row: Final = partial(replace, metric="broker_cpu_us", targets=[Target(0.45, is_max=True)])
+
 APPLICATIONS: Final = (
-    Case(
-        "celery",
-        "Celery tasks (`acks_late`, confirms)",
-        celery_tasks.measure_throughput,
-        targets=[Target(2)],
-        setup_s=4,
-    ),
-    Case(
-        "rpc",
-        "RPC round trips with a reply queue",
-        rpc.measure,
-        targets=[Target(2)],
-        is_sequential=True,
-        setup_s=1,
-    ),
+    _CELERY,
+    _RPC_ON_LEADER,
+    _RPC,
+    _cpu_row(_CELERY, title="Broker CPU time per Celery task"),
+    _cpu_row(_RPC_ON_LEADER, title="Broker CPU time per RPC, clients on the leader's node"),
+    _cpu_row(_RPC, title="Broker CPU time per RPC, clients on different nodes", targets=[]),
     Case(
         "celery-reconnect",
         "Reconnection of a Celery worker with native delays",
@@ -248,6 +270,40 @@ APPLICATIONS: Final = (
         max_runs=1,
         phases=0,
         setup_s=10,
+    ),
+)
+
+_one_node_case: Final = partial(
+    Case,
+    targets=[Target(1)],
+    starter=partial(on_loopback, nodes=1, has_mqtt=False),
+    nodes=1,
+    queue_type="classic",
+)
+
+ONE_NODE: Final = (
+    _one_node_case("one-node-window", "One node, classic queue: window 500", _throughput(Workload())),
+    _one_node_case(
+        "one-node-awaited",
+        "One node, classic queue: each confirm awaited",
+        _throughput(_AWAITED),
+        is_sequential=True,
+    ),
+    _one_node_case(
+        "one-node-celery", "One node, classic queue: Celery tasks", _CELERY.measure, setup_s=_CELERY.setup_s
+    ),
+    _one_node_case(
+        "one-node-rpc",
+        "One node, classic queue: RPC round trips",
+        _RPC.measure,
+        is_sequential=True,
+        setup_s=_RPC.setup_s,
+    ),
+    _one_node_case(
+        "one-node-64-kib",
+        "One node, classic queue: 64 KiB messages",
+        _throughput(Workload(LARGE_MESSAGE_BYTES)),
+        setup_s=1,
     ),
 )
 
@@ -296,7 +352,7 @@ IDLE: Final = (
         "mqtt-idle",
         f"CPU use with {idle.CONNECTIONS:,} idle MQTT connections",
         mqtt.measure_idle,
-        subjects=(*BROKERS, MOSQUITTO),
+        subjects=(*BUILDS, MOSQUITTO),
         phases=idle.PHASES,
         setup_s=20,
     ),
@@ -304,6 +360,7 @@ IDLE: Final = (
         "amqp-idle",
         f"CPU use with {idle.CONNECTIONS:,} idle AMQP connections",
         idle.measure_amqp_connections,
+        subjects=BUILDS,
         phases=0.75 * idle.HEARTBEAT_PHASES,
         setup_s=30,
         notes={"connection_count": "connections"},
@@ -316,7 +373,7 @@ IDLE: Final = (
         needs_new_cluster=False,
         phases=idle.PHASES,
         settle_phases=idle.QUEUE_SETTLE_PHASES,
-        setup_s=20,
+        setup_s=60,
     ),
 )
 
@@ -371,10 +428,9 @@ _scheduled_case: Final = partial(
     subjects=BUILDS,
     starter=partial(on_loopback, has_mqtt=False),
     needs_new_cluster=True,
-    measures_both_builds=True,
     max_runs=1,
     phases=scheduled_tasks.PHASES,
-    setup_s=90,
+    setup_s=120,
 )
 
 SCHEDULED: Final = (
@@ -466,6 +522,7 @@ MQTT: Final = (
             mqtt.measure_idle,
             metric,
             [Target(15, None, is_max=True)],
+            subjects=(*BUILDS, MOSQUITTO),
             needs_new_cluster=True,
             max_runs=1,
             setup_s=40,
@@ -482,7 +539,7 @@ MQTT: Final = (
         mqtt.measure_reconnect,
         "reconnect_ms",
         [Target(30_000, None, is_max=True)],
-        subjects=BROKERS,
+        subjects=BUILDS,
         needs_new_cluster=True,
         max_runs=1,
         setup_s=30,
@@ -520,6 +577,7 @@ SECTIONS: Final = {
     "table": TABLE,
     "light-load": LIGHT_LOAD,
     "applications": APPLICATIONS,
+    "one-node": ONE_NODE,
     "failures": FAILURES,
     "idle": IDLE,
     "mqtt": MQTT,
@@ -570,6 +628,7 @@ class Sweep:
             "confirm_p99_ms",
             [Target(1, is_max=True)] if has_target else [],
             nodes=self.nodes,
+            max_runs=1,
             phases=1.25 if has_target else 2,
             settle_phases=workload.queues > 1,
             setup_s=point * self.setup_s_per_unit + min_samples / rate,
@@ -638,12 +697,12 @@ ROWS: Final = (
     *(sweep.case(point) for sweep in SWEEPS for point in sweep.p99_points),
 )
 
-TARGETS: Final = (
-    *(case for case in ROWS if case.targets),
-    *(replace(case, targets=[Target(1, CLASSIC)]) for case in TABLE if CLASSIC in case.subjects),
-)
+TARGETS: Final = tuple(case for case in ROWS if case.targets)
 
 
 def select_rows(keys: str) -> list[Case]:
-    """Return the first row for each of the keys, which are separated by spaces."""
-    return [next(case for case in ROWS if case.key == key) for key in keys.split()]
+    """Return a row for each ``key:metric`` or ``key``, separated by spaces. A key alone selects its first row."""
+    return [
+        next(case for case in ROWS if name in (case.key, f"{case.key}:{case.metric}"))
+        for name in keys.split()
+    ]

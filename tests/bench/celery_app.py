@@ -18,8 +18,8 @@ DISCONNECT_SIGNAL: Final = signal.SIGUSR2
 """Breaks a worker's connection, as a load balancer does when it restarts."""
 
 
-def create_app(queue: str, ports: Sequence[int]) -> Celery:
-    """Return an application with a quorum queue, for which a worker sets up native delayed delivery."""
+def create_app(queue: str, queue_type: str, ports: Sequence[int]) -> Celery:
+    """Return an application with one queue. For a quorum queue, a worker sets up native delayed delivery."""
     app = Celery("bench", set_as_current=False, fixups=[])
     app.conf.update(
         broker_url=[f"amqp://guest:guest@127.0.0.1:{port}//" for port in ports],
@@ -29,16 +29,16 @@ def create_app(queue: str, ports: Sequence[int]) -> Celery:
         task_ignore_result=True,
         task_default_queue=queue,
         task_queues=[
-            Queue(queue, Exchange("tasks", "topic"), queue, queue_arguments={"x-queue-type": "quorum"})
+            Queue(queue, Exchange("tasks", "topic"), queue, queue_arguments={"x-queue-type": queue_type})
         ],
         worker_cancel_long_running_tasks_on_connection_loss=True,
     )
     return app
 
 
-def run_worker(completions: Path, processes: int, queue: str, ports: Sequence[int]) -> None:
+def run_worker(completions: Path, processes: int, queue: str, queue_type: str, ports: Sequence[int]) -> None:
     """Run a worker that appends the ``time.monotonic_ns`` of each completed task to ``completions``."""
-    app = create_app(queue, ports)
+    app = create_app(queue, queue_type, ports)
     file = completions.open("ab", buffering=0)
 
     @app.task(name=TASK)
@@ -60,4 +60,4 @@ def run_worker(completions: Path, processes: int, queue: str, ports: Sequence[in
 
 
 if __name__ == "__main__":
-    run_worker(Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3], [*map(int, sys.argv[4:])])
+    run_worker(Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3], sys.argv[4], [*map(int, sys.argv[5:])])

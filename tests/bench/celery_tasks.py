@@ -30,6 +30,7 @@ from tests.bench.workloads import CpuMeter, Limits, Trial
 DELAY_QUEUES: Final = [level_name(level) for level in range(MAX_NUMBER_OF_BITS_TO_USE)]
 POLL_INTERVAL_S: Final = 0.01
 WORKER_PROCESSES: Final = 2
+PRODUCERS: Final = 3
 MAX_WAITING_TASKS: Final = 100
 RECONNECTIONS: Final = 3
 RECONNECT_PAUSE_S: Final = 0.5
@@ -49,13 +50,14 @@ _TIMESTAMP: Final = struct.Struct(">Q")
 class Worker:
     """A worker process, which uses the first of ``ports`` until that node fails."""
 
-    def __init__(self, path: Path, processes: int, queue: str, ports: list[int]) -> None:
+    def __init__(self, path: Path, processes: int, queue: str, queue_type: str, ports: list[int]) -> None:
+        arguments = (path, processes, queue, queue_type, *ports)
         self._path = path
         self.log = path.with_suffix(".log")
         path.touch()
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", celery_app.__name__, *map(str, (path, processes, queue, *ports))],
+                [sys.executable, "-m", celery_app.__name__, *map(str, arguments)],
                 cwd=PROJECT_ROOT,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -94,11 +96,14 @@ class Application(ExitStack):
         return [nodes[(first + at) % len(nodes)].port for at in range(len(nodes))]
 
     def add_producer(self) -> Celery:
-        return self.enter_context(celery_app.create_app(self._queue, self._take_ports()))
+        return self.enter_context(
+            celery_app.create_app(self._queue, self._trial.queue_type, self._take_ports())
+        )
 
     def add_worker(self, processes: int) -> Worker:
         path = self._directory / f"worker{len(self._workers)}"
-        self._workers.append(worker := Worker(path, processes, self._queue, self._take_ports()))
+        worker = Worker(path, processes, self._queue, self._trial.queue_type, self._take_ports())
+        self._workers.append(worker)
         self.callback(worker.kill)
         return worker
 
@@ -135,10 +140,10 @@ def _send_task(producer: Celery, seconds: float = 0) -> None:
 
 
 def measure_throughput(trial: Trial) -> Metrics:
-    """Measure the empty tasks per second that one worker completes for as many producers as there are nodes."""
+    """Measure the empty tasks per second that one worker completes for ``PRODUCERS`` producers."""
     with _application(trial) as application:
         worker = application.add_worker(WORKER_PROCESSES)
-        producers = [application.add_producer() for _ in trial.deployment.nodes]
+        producers = [application.add_producer() for _ in range(PRODUCERS)]
         sent = [0] * len(producers)
         has_ended = threading.Event()
 

@@ -130,7 +130,20 @@ class Deployment:
         self.wait_until_ready()
         self.nodes[node].pids = self.nodes[node].list_pids()
 
+    def rebalance(self) -> None:
+        """Make mqconsole transfer the leaders now that it would transfer automatically after half a minute."""
+        if (cluster := self.cluster) is None:
+            return
+
+        def is_balanced() -> bool:
+            cluster.control.send(api.Rebalance())
+            balance = cluster.control.send(api.GetBalance())
+            return balance.even and all(balance.leaders.get(name) for name in cluster.names)
+
+        cluster.wait_for(is_balanced, "every node leads its share of the queues")
+
     def wait_until_balanced(self) -> None:
+        """Wait for the automatic balancing, which pauses after a node's return, to resume and to finish."""
         time.sleep(max(0.0, self.balanced_at - time.monotonic()))
 
     def wait_until_idle(self) -> None:
@@ -207,6 +220,7 @@ def realistic(broker: str, nodes: int = 3) -> Iterator[Deployment]:
     with on_loopback(broker, nodes, has_management=True) as deployment:
         deployment.add_imported_queues(INITIAL_QUEUES)
         deployment.kill_and_restart(nodes - 1)
+        deployment.rebalance()
         if deployment.cluster is not None:
             console = open_console.run(deployment.cluster.config.home, free_port())
         else:

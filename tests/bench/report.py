@@ -14,6 +14,7 @@ from tests.bench import plots
 from tests.bench.cases import (
     APPLICATIONS,
     LIGHT_LOAD,
+    ONE_NODE,
     SECTIONS,
     SWEEPS,
     TABLE,
@@ -26,11 +27,11 @@ from tests.bench.cases import (
 from tests.bench.results import (
     BROKERS,
     BUILDS,
-    CLASSIC,
     COMPILED,
     DISK,
     FLOOR,
     HEADROOM,
+    INTERPRETED,
     LABELS,
     MOSQUITTO,
     RABBITMQ,
@@ -49,11 +50,19 @@ PAGES: Final = {
     README_FILE: ("readme",),
 }
 """The generated parts of each page, by its path relative to ``DOCS``."""
-README_ROWS: Final = select_rows("window awaited 50-clients 30-queues 100-queues celery rpc latency 8-queues")
-SUMMARY_ROWS: Final = select_rows(
-    "window awaited 50-clients 30-queues 100-queues fanout 64-kib exclusive-queue celery rpc latency size/131072 "
-    "queues/1000 celery-reconnect celery-faults frozen-leader after-failover mqtt-idle idle-queues"
-) + [case for case in LIGHT_LOAD if case.targets]
+README_ROWS: Final = select_rows(
+    "window awaited 50-clients 30-queues 100-queues celery rpc-on-leader rpc rpc-on-leader:broker_cpu_us latency "
+    "8-queues 8-queues:idle_percent one-node-window one-node-celery one-node-64-kib"
+)
+SUMMARY_ROWS: Final = (
+    select_rows(
+        "window awaited 50-clients 30-queues 100-queues fanout 64-kib exclusive-queue celery rpc-on-leader rpc "
+        "celery:broker_cpu_us rpc-on-leader:broker_cpu_us latency size/131072 queues/1000 "
+        "celery-reconnect celery-faults frozen-leader after-failover mqtt-idle idle-queues"
+    )
+    + [case for case in LIGHT_LOAD if case.targets]
+    + [*ONE_NODE]
+)
 ONE_QUEUE_ROWS: Final = select_rows("window 50-clients 64-kib")
 CAPACITY_ROWS: Final = (*ONE_QUEUE_ROWS, *select_rows("30-queues 100-queues fanout"))
 """The rows whose rate is limited by the nodes, not by the latency of one client or by the clients' CPU time."""
@@ -159,7 +168,14 @@ def _problems(results: Iterable[tuple[str, Result]]) -> str:
 
 
 def _measured(cases: Sequence[Case], results: Results) -> list[tuple[Case, Result]]:
-    return [(case, results[case.key]) for case in cases if case.key in results]
+    """Return the rows that have a value, a failure or a reason for a skip. Older results lack newer metrics."""
+    stored = [(case, results[case.key]) for case in cases if case.key in results]
+    return [
+        (case, result)
+        for case, result in stored
+        if result.skip_reason
+        or any(result.error(subject) or result.values(subject, case.metric) for subject in result.runs)
+    ]
 
 
 def render_rows(cases: Sequence[Case], results: Results) -> str:
@@ -179,11 +195,8 @@ def render_rows(cases: Sequence[Case], results: Results) -> str:
                 *(_compared_cell(result, subject, case.metric) for subject in subjects),
             ]
         )
-        notes += [
-            f"- {case.title}: the {LABELS[reference]} is at {_cell(result, reference, case.metric)}."
-            for reference in (CLASSIC, DISK)
-            if result.values(reference, case.metric)
-        ]
+        if result.values(DISK, case.metric):
+            notes.append(f"- {case.title}: the {LABELS[DISK]} is at {_cell(result, DISK, case.metric)}.")
         for subject in BROKERS:
             cells = {label: _cell(result, subject, metric) for metric, label in case.notes.items()}
             values = "; ".join(f"{label}: {cell}" for label, cell in cells.items() if cell)
@@ -195,16 +208,17 @@ def render_rows(cases: Sequence[Case], results: Results) -> str:
 
 
 def _summary(cases: Sequence[Case], results: Results) -> str:
+    """Return the table for ``make run``, which uses the compiled build, and the interpreted one as its fallback."""
     rows = [
         [
             _mark(case.title, result),
             *(_cell(result, subject, case.metric) for subject in (COMPILED, RABBITMQ)),
-            _ratio(result, COMPILED, case.metric),
+            *(_ratio(result, build, case.metric) for build in (COMPILED, INTERPRETED)),
         ]
         for case, result in _measured(cases, results)
         if COMPILED in result.runs
     ]
-    return _marked_table(["Workload", "mqconsole", "RabbitMQ", "Ratio"], rows)
+    return _marked_table(["Workload", "mqconsole", "RabbitMQ", "Ratio", "Ratio without a C compiler"], rows)
 
 
 def _cores(results: Results) -> str:
@@ -260,8 +274,8 @@ def _details(results: Results) -> str:
             _node_cpu(result, subject),
             _generator_cpu(result, subject),
         ]
-        for case, result in _measured((*TABLE, *APPLICATIONS), results)
-        for subject in (*BROKERS, CLASSIC)
+        for case, result in _measured((*TABLE, *APPLICATIONS, *ONE_NODE), results)
+        for subject in BROKERS
         if (values := result.values(subject, case.metric))
     ]
     header = ["Range (runs)", "CPU µs per message, by node", "Load generator, share of one core"]

@@ -12,7 +12,6 @@ from typing import Final
 COMPILED: Final = "compiled"
 INTERPRETED: Final = "interpreted"
 RABBITMQ: Final = "rabbitmq"
-CLASSIC: Final = "rabbitmq-classic"
 MOSQUITTO: Final = "mosquitto"
 DISK: Final = "disk"
 FLOOR: Final = "floor"
@@ -22,7 +21,6 @@ LABELS: Final = {
     COMPILED: "Compiled",
     INTERPRETED: "Interpreted",
     RABBITMQ: "RabbitMQ",
-    CLASSIC: "unreplicated RabbitMQ classic queue",
     MOSQUITTO: "Mosquitto",
     DISK: "disk's limit",
     FLOOR: "Floor",

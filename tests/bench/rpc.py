@@ -1,4 +1,4 @@
-"""RPC with pika: requests in a quorum queue, and replies in the client's exclusive queue.
+"""RPC with pika: requests in a durable queue, and replies in the client's exclusive queue.
 
 ``python -m tests.bench.rpc PORT QUEUE`` runs the server.
 """
@@ -55,12 +55,17 @@ def _call_repeatedly(trial: Trial, port: int, queue: str) -> Metrics:
         return meter.metrics(call_for(trial.limits.seconds))
 
 
-def measure(trial: Trial) -> Metrics:
-    """Measure the round trips per second of one client that waits for each reply."""
-    nodes = trial.deployment.nodes
+def measure(trial: Trial, *, is_on_leader: bool = False) -> Metrics:
+    """Measure the round trips per second of one client that waits for each reply.
+
+    With ``is_on_leader``, the client and the server use the node that leads the queue of the requests.
+    """
+    deployment = trial.deployment
+    nodes = deployment.nodes
     with queues_for(trial, Workload()) as (queue,):
-        first = trial.first_node(queue)
-        server_node = nodes[(first + 1 if trial.deployment.is_realistic else first) % len(nodes)]
+        first = deployment.leader_of(queue) if is_on_leader else trial.first_node(queue)
+        is_spread = deployment.is_realistic and not is_on_leader
+        server_node = nodes[(first + 1 if is_spread else first) % len(nodes)]
         command = [sys.executable, "-m", __name__, str(server_node.port), queue]
         with subprocess.Popen(command, cwd=PROJECT_ROOT, preexec_fn=terminate_with_parent()) as server:
             try:

@@ -22,7 +22,6 @@ from tests.bench.results import (
     BEST_CASE,
     BROKERS,
     BUILDS,
-    CLASSIC,
     COMPILED,
     DISK,
     FLOOR,
@@ -40,38 +39,41 @@ from tests.bench.workloads import Limits, Trial, measure_disk
 from tests.cluster.machines import unavailable_reason
 
 SELECTORS: Final = (
+    "all",
     *SECTIONS,
     "sweeps",
     *dict.fromkeys(entry.key for entries in SECTIONS.values() for entry in entries),
     *(sweep.key for sweep in SWEEPS),
 )
-EXPECTED_START_S: Final = {**dict.fromkeys(BUILDS, 25.0), RABBITMQ: 40.0}
-ORDER: Final = (
-    "light-load",
-    "table",
-    "applications",
-    "mqtt-qos1",
-    "size",
-    "connections",
-    "features",
-    "scheduled",
-    "64-kib",
-    "shovel",
-    "after-failover",
-    "queues",
-    "idle-queues",
-    "backlog",
-    "idle",
-    "failures",
-    "mqtt",
-    "machines",
-    "noisy-neighbor",
-    "replicas",
-    "standby",
+DEFAULT_SELECTORS: Final = tuple(section for section in SECTIONS if section != "standby")
+"""The sweeps and the standby rows would add about 25 minutes."""
+NODE_START_S: Final = {**dict.fromkeys(BUILDS, 0.8), RABBITMQ: 4.5}
+"""The expected time for the start of each node."""
+REALISTIC_SETUP_S: Final = 12.0
+"""The expected time for the import, the failover and the start of the console."""
+FLOOR_PHASES: Final = 2.5
+STAGES: Final = (
+    ("light-load",),
+    ("one-node",),
+    (
+        "applications",
+        "table",
+        "mqtt-qos1",
+        "size",
+        "connections",
+        "features",
+        "64-kib",
+        "shovel",
+        "after-failover",
+        "queues",
+        "idle-queues",
+    ),
+    ("scheduled", "backlog", "idle", "failures", "mqtt", "machines", "noisy-neighbor", "replicas", "standby"),
 )
-"""The order of sections, sweeps and single rows. From ``table`` to ``idle-queues``, they share one cluster.
+"""The order of sections, sweeps and single rows. A stage completes all its runs before the next one starts.
 
-The disk stalls for seconds after the gigabytes that ``64-kib`` writes, so the latency rows precede it.
+The README's rows are in the first three stages. The third stage shares one cluster in each run. The disk stalls for
+seconds after the gigabytes that ``64-kib`` writes, so the latency rows precede it.
 """
 MAX_ERROR_CHARACTERS: Final = 200
 
@@ -88,51 +90,56 @@ class Step:
     """The key of a case whose queues or messages this step needs."""
 
     @property
-    def broker(self) -> str:
-        return RABBITMQ if self.subject == CLASSIC else self.subject
-
-    @property
     def cluster(self) -> tuple[object, ...]:
         """Consecutive steps with the same value can share a cluster."""
-        return self.broker, self.case.starter, self.case.nodes
+        return self.subject, self.case.starter, self.case.nodes
 
 
 def plan(
     only: Collection[str], runs: int, brokers: Collection[str], *, max_point: float, interpreted_runs: int = 1
 ) -> list[Step]:
-    """Return the steps on ``brokers`` for the ``SELECTORS`` in ``only``, or for everything if it is empty.
+    """Return the steps on ``brokers`` for the ``SELECTORS`` in ``only``, or for ``DEFAULT_SELECTORS``.
 
-    The brokers alternate after each run of all rows, so that a slow period of the machine affects one run of each.
+    The brokers alternate after each run of a stage, so that a slow period of the machine affects one run of each.
     They do not run together, because a second cluster would disturb the measurement, and suspending a cluster
-    causes elections and reconnections. Rows with ``alternates_brokers`` come first, and alternate after each step.
+    causes elections and reconnections.
     """
-    parts: dict[str, list[Step]] = {name: [] for name in ORDER}
+    selected = {*SECTIONS, "sweeps"} if "all" in only else only or DEFAULT_SELECTORS
+    parts: dict[str, list[Step]] = {name: [] for stage in STAGES for name in stage}
     planned: set[str] = set()
     for section, cases in SECTIONS.items():
         for case in cases:
-            if case.key not in planned and (not only or section in only or case.key in only):
+            if case.key not in planned and (section in selected or case.key in selected):
                 planned.add(case.key)
-                parts[case.key if case.key in ORDER else section] += _row_steps(case, runs)
+                parts[case.key if case.key in parts else section] += _row_steps(case, runs)
     for sweep in SWEEPS:
-        if not only or "sweeps" in only or sweep.key in only:
+        if "sweeps" in selected or sweep.key in selected:
             parts[sweep.key] += _sweep_steps(sweep, max_point)
-    steps = [step for part in parts.values() for step in part]
-    if COMPILED in brokers:
-        steps = [
-            step
-            for step in steps
-            if step.subject != INTERPRETED or (step.case.measures_both_builds and step.run < interpreted_runs)
-        ]
-    order = [broker for broker in (COMPILED, RABBITMQ, INTERPRETED, MOSQUITTO) if broker in brokers]
-    steps = [step for broker in (*order, DISK, FLOOR) for step in steps if step.broker == broker]
-    return sorted(steps, key=lambda step: (not step.case.alternates_brokers, step.run))
+    subjects = [broker for broker in (COMPILED, RABBITMQ, INTERPRETED, MOSQUITTO) if broker in brokers]
+    subjects += [DISK, FLOOR]
+
+    def is_included(step: Step) -> bool:
+        if step.subject not in subjects:
+            return False
+        is_fallback = step.subject == INTERPRETED and COMPILED in brokers
+        return not is_fallback or (step.case.measures_both_builds and step.run < interpreted_runs)
+
+    def position(step: Step) -> tuple[int, int]:
+        # A row with one run uses the last run's cluster, so it neither delays the main rows nor needs its own.
+        return runs - 1 if step.case.max_runs == 1 else step.run, subjects.index(step.subject)
+
+    steps: list[Step] = []
+    for stage in STAGES:
+        steps += sorted((step for name in stage for step in parts[name] if is_included(step)), key=position)
+    return steps
 
 
 def _row_steps(case: Case, runs: int) -> Iterator[Step]:
     for run in range(min(runs, case.max_runs or runs)):
         for subject in case.subjects:
-            # RabbitMQ takes long to start, and the targets of other rows with a new cluster do not depend on it.
-            if case.alternates_brokers or not (run and subject == RABBITMQ and case.needs_new_cluster):
+            # RabbitMQ takes long to start, so it gets further new clusters only if a target depends on it.
+            is_compared = any(target.reference == RABBITMQ for target in case.targets)
+            if is_compared or not (run and subject == RABBITMQ and case.needs_new_cluster):
                 yield Step(case, subject, run, case.needs_new_cluster)
 
 
@@ -150,15 +157,31 @@ def _can_share_cluster(previous: Step | None, step: Step) -> bool:
     return previous.cluster == step.cluster
 
 
+def _estimate_start_s(step: Step) -> float:
+    case = step.case
+    seconds = case.nodes * NODE_START_S.get(step.subject, 0)
+    if case.starter is None and step.subject in BROKERS:
+        seconds += REALISTIC_SETUP_S
+    return seconds
+
+
 def estimate_seconds(steps: Sequence[Step], limits: Limits) -> list[float]:
-    """Return the expected duration of each step, including the start of its cluster."""
+    """Return the expected duration of each step on two cores, including the start of its cluster."""
+    phase_s = limits.warmup_s + limits.seconds
     durations = []
     for previous, step in zip([None, *steps], steps, strict=False):
         case = step.case
-        start_s = 0 if _can_share_cluster(previous, step) else EXPECTED_START_S.get(step.broker, 0)
-        timed_s = case.phases * (limits.warmup_s + limits.seconds) + case.settle_phases * limits.settle_s
+        start_s = 0 if _can_share_cluster(previous, step) else _estimate_start_s(step)
+        timed_s = case.phases * phase_s + case.settle_phases * limits.settle_s
+        if step.subject == FLOOR:
+            timed_s = FLOOR_PHASES * phase_s
         durations.append(start_s + min(case.setup_s, limits.setup_s) + timed_s + 0.5)
     return durations
+
+
+def _format_duration(seconds: float) -> str:
+    minutes, rest = divmod(round(seconds), 60)
+    return f"{minutes}:{rest:02}"
 
 
 class Clusters(ExitStack):
@@ -177,14 +200,14 @@ class Clusters(ExitStack):
         case = step.case
         if not _can_share_cluster(self._previous, step):
             self.discard()
-            if special := with_mosquitto if step.broker == MOSQUITTO else case.starter:
-                self._deployment = self.enter_context(special(step.broker))
+            if special := with_mosquitto if step.subject == MOSQUITTO else case.starter:
+                self._deployment = self.enter_context(special(step.subject))
             else:
                 starter = realistic if self.is_realistic(case) else on_loopback
-                self._deployment = self.enter_context(starter(step.broker, case.nodes))
+                self._deployment = self.enter_context(starter(step.subject, case.nodes))
         self._previous = step
         deployment = self._deployment
-        if not case.needs_new_cluster:  # The other rows wait after their setup, if they have to.
+        if case.settle_phases and not case.needs_new_cluster:  # Leaders must be free to follow the traffic.
             deployment.wait_until_balanced()
         deployment.wait_until_idle()
         return deployment
@@ -206,26 +229,28 @@ def run(
     """Run all steps, even if some fail. Call ``on_result`` with the results so far after each."""
     results: Results = {}
     expected_s = estimate_seconds(steps, limits)
+    print(f"Running {len(steps)} steps, in about {sum(expected_s) / 60:.0f} min.", flush=True)
     started_at = time.monotonic()
     with Clusters(is_best_case=is_best_case) as clusters:
         for at, step in enumerate(steps):
+            step_started_at = time.monotonic()
             # The speed so far corrects the estimate. The added minute limits the weight of the first steps.
-            speed = (time.monotonic() - started_at + 60) / (sum(expected_s[:at]) + 60)
-            minutes, seconds = divmod(round(sum(expected_s[at:]) * speed), 60)
-            progress = f"[{at + 1}/{len(steps)}, about {minutes}:{seconds:02} left]"
+            speed = (step_started_at - started_at + 60) / (sum(expected_s[:at]) + 60)
+            progress = f"[{at + 1}/{len(steps)}, about {_format_duration(sum(expected_s[at:]) * speed)} left]"
             print(f"{progress} {step.case.key} on {step.subject}: ", end="", flush=True)
             setup = REALISTIC if clusters.is_realistic(step.case) else BEST_CASE
             result = results.setdefault(step.case.key, Result({SETUP: setup, **conditions}))
             if step.case.starter is on_machines and (reason := unavailable_reason()):
                 result.skip_reason = reason
-                print(f"skipped: {reason}", flush=True)
+                summary = f"skipped: {reason}"
             else:
                 outcome = _run_step(step, clusters, limits, results)
                 result.runs.setdefault(step.subject, []).append(outcome)
-                print(
-                    f"FAILED: {outcome.error}" if outcome.error else _summarize(outcome.metrics), flush=True
-                )
+                summary = f"FAILED: {outcome.error}" if outcome.error else _summarize(outcome.metrics)
+            duration_s = time.monotonic() - step_started_at
+            print(f"{summary} (took {duration_s:.0f} s, expected {expected_s[at]:.0f} s)", flush=True)
             on_result(results)
+    print(f"All steps took {_format_duration(time.monotonic() - started_at)}.", flush=True)
     return results
 
 
@@ -256,8 +281,7 @@ def _measure(step: Step, clusters: Clusters, limits: Limits) -> Metrics:
         )
     deployment = clusters.provide(step)
     os.sync()  # The previous step's unwritten pages would slow down this step's syncs.
-    queue_type = "classic" if step.subject == CLASSIC else "quorum"
-    with closing(Trial(deployment, limits, queue_type, step.run)) as trial:
+    with closing(Trial(deployment, limits, step.case.queue_type, step.run)) as trial:
         metrics = step.case.measure(trial)
     if deployment.console is not None and deployment.console.poll() is not None:
         raise MeasurementError("the console has exited")

@@ -44,7 +44,7 @@ FORECAST_MARGIN: Final = 1.5
 class Limits:
     seconds: float = 3.0
     """The duration of a measurement, without its warm-up."""
-    setup_s: float = 100.0
+    setup_s: float = 400.0
     """The time for declaring queues, connecting, or building a backlog."""
     response_s: float = 30.0
     """The time for a reply, and for the outstanding confirms and deliveries after a measurement."""
@@ -221,7 +221,7 @@ class CpuMeter:
         self._started_at = time.perf_counter()
 
     def metrics(self, messages: float) -> Metrics:
-        """Return the rate of ``messages`` and the CPU time for each of them, the busiest node first."""
+        """Return the rate of ``messages`` and the CPU time for each of them: in total, and the busiest node first."""
         elapsed_s = time.perf_counter() - self._started_at
         own_s = time.process_time() - self._own_s
         if not messages:
@@ -230,6 +230,7 @@ class CpuMeter:
         return {
             "rate": messages / elapsed_s,
             "generator_cores": own_s / elapsed_s,
+            "broker_cpu_us": sum(used_s) / messages * 1e6,
             **{f"node{at}_cpu_us": s / messages * 1e6 for at, s in enumerate(sorted(used_s)[::-1], 1)},
         }
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.bench import builds, idle, mqtt, results, scaling, scheduled_tasks
 from tests.bench.__main__ import main
-from tests.bench.cases import LIGHT_LOAD, MQTT, SCHEDULED, STANDBY
+from tests.bench.cases import LIGHT_LOAD, MQTT, ONE_NODE, SCHEDULED, STANDBY
 from tests.bench.deployments import on_loopback
 from tests.bench.load import MeasurementError
 from tests.bench.results import COMPILED, FLOOR, INTERPRETED
@@ -36,13 +36,23 @@ def test_bench_writes_the_results_the_page_and_a_plot(tmp_path: Path) -> None:
 def test_realistic_rows_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MQ_BALANCE_AFTER", "0")
     monkeypatch.setattr(idle, "QUEUES", 150)
-    keys = ["fanout", "exclusive-queue", "celery", "rpc", "celery-reconnect", "after-failover", "idle-queues"]
+    keys = ["celery", "rpc-on-leader", "rpc", "celery-reconnect", "fanout", "exclusive-queue"]
+    keys += ["after-failover", "idle-queues"]
     options = "--runs 1 --seconds 0.3 --settle 0.3 --no-rabbitmq"
 
     assert main([*options.split(), "--only", *keys, "--builds", INTERPRETED, "--output", str(tmp_path)]) == 0
 
     stored = results.load(tmp_path / results.RESULTS_FILE)
     assert [key for key, result in stored.items() if result.is_realistic] == keys
+
+
+def test_one_node_rows_are_measured(tmp_path: Path) -> None:
+    options = "--only one-node --runs 1 --seconds 0.3 --no-rabbitmq"
+
+    assert main([*options.split(), "--builds", INTERPRETED, "--output", str(tmp_path)]) == 0
+
+    stored = results.load(tmp_path / results.RESULTS_FILE)
+    assert all(stored[case.key].values(INTERPRETED, "broker_cpu_us") for case in ONE_NODE)
 
 
 def test_light_load_and_its_floor_are_measured(tmp_path: Path) -> None:

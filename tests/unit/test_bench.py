@@ -12,21 +12,21 @@ from types import SimpleNamespace
 import pytest
 
 from tests.bench import builds, celery_tasks, report, results, runner, workloads
-from tests.bench.cases import ROWS, TABLE, TARGETS
+from tests.bench.cases import ROWS, SECTIONS, TABLE, TARGETS
 from tests.bench.deployments import Deployment, Node
 from tests.bench.load import PERSISTENT, Consumer, Loop, MeasurementError, Publisher
 from tests.bench.rawclient import frame, method
-from tests.bench.results import BROKERS, CLASSIC, COMPILED, DISK, FLOOR, INTERPRETED, RABBITMQ, Result, Run
+from tests.bench.results import BROKERS, COMPILED, DISK, FLOOR, INTERPRETED, RABBITMQ, Result, Run
 
 pytestmark = pytest.mark.slow
 
-CASES = {case.key: case for case in ROWS}
+CASES = {case.key: case for case in reversed(ROWS)}
 FAILED = Run(error="12 of 100 queues declared")
 Wire = tuple[Loop, socket.socket, socket.socket]
 
 
-def result_of(metric: str, values: dict[str, float]) -> Result:
-    return Result(runs={subject: [Run({metric: value})] for subject, value in values.items()})
+def result_of(metric: str, values: dict[str, float], **others: float) -> Result:
+    return Result(runs={subject: [Run({metric: value, **others})] for subject, value in values.items()})
 
 
 def point(rate: float, latency_ms: float) -> list[Run]:
@@ -77,8 +77,8 @@ def test_plan_alternates_the_brokers_after_each_run_of_all_rows() -> None:
     steps = runner.plan(["window", "awaited"], 2, BROKERS, max_point=0)
 
     run = [(broker, key) for broker in (COMPILED, RABBITMQ) for key in ("window", "awaited")]
-    run.append((CLASSIC, "awaited"))
-    assert [(step.subject, step.case.key) for step in steps] == [*run, (INTERPRETED, "window"), *run]
+    fallback = [(INTERPRETED, "window"), (INTERPRETED, "awaited")]
+    assert [(step.subject, step.case.key) for step in steps] == [*run, *fallback, *run]
 
 
 def test_plan_alternates_the_brokers_and_the_floor_under_light_load() -> None:
@@ -87,10 +87,22 @@ def test_plan_alternates_the_brokers_and_the_floor_under_light_load() -> None:
     assert [step.subject for step in steps] == [COMPILED, RABBITMQ, FLOOR] * 2
 
 
-def test_readme_shows_the_light_load_even_if_rabbitmq_is_ahead() -> None:
-    stored = {"8-queues": result_of("light_percent", {COMPILED: 30, RABBITMQ: 20})}
+def test_default_plan_measures_the_readme_first_and_is_expected_within_45_minutes() -> None:
+    steps = runner.plan([], 3, [*BROKERS, results.MOSQUITTO], max_point=1e9)
 
-    assert "at 25 messages/s† | 30 % | 20 % | 1.50 |" in report.render_parts(stored)["readme"]
+    readme_keys = {case.key for case in report.README_ROWS}
+    last = max(at for at, step in enumerate(steps) if step.case.key in readme_keys)
+    assert {step.case.key for step in steps[:last] if step.case.needs_new_cluster} <= readme_keys
+    assert {step.case.key for step in steps} == {
+        case.key for name in runner.DEFAULT_SELECTORS for case in SECTIONS[name]
+    }
+    assert sum(runner.estimate_seconds(steps, workloads.Limits())) < 45 * 60
+
+
+def test_readme_shows_the_light_load_even_if_rabbitmq_is_ahead() -> None:
+    stored = {"8-queues": result_of("light_percent", {COMPILED: 30, INTERPRETED: 40, RABBITMQ: 20})}
+
+    assert "at 25 messages/s† | 30 % | 20 % | 1.50 | 2.00 |" in report.render_parts(stored)["readme"]
 
 
 def test_a_third_of_the_queues_have_both_clients_on_one_node() -> None:
@@ -116,8 +128,8 @@ def test_gap_of_a_worker_that_never_resumes_lasts_until_the_end() -> None:
 
 
 def test_estimate_of_cores_rounds_up_and_marks_the_best_case() -> None:
-    one_queue = result_of("node1_cpu_us", {COMPILED: 10, RABBITMQ: 65})
-    many_queues = result_of("node1_cpu_us", {COMPILED: 100, RABBITMQ: 240})
+    one_queue = result_of("node1_cpu_us", {COMPILED: 10, RABBITMQ: 65}, rate=1)
+    many_queues = result_of("node1_cpu_us", {COMPILED: 100, RABBITMQ: 240}, rate=1)
     many_queues.conditions[results.SETUP] = results.REALISTIC
 
     table = report.render_parts({"window": one_queue, "30-queues": many_queues})["cores"]
@@ -128,7 +140,9 @@ def test_estimate_of_cores_rounds_up_and_marks_the_best_case() -> None:
 
 def test_plan_measures_everything_once_on_the_selected_build() -> None:
     steps = [
-        step for step in runner.plan([], 1, [INTERPRETED], max_point=1e9) if step.subject not in (DISK, FLOOR)
+        step
+        for step in runner.plan(["all"], 1, [INTERPRETED], max_point=1e9)
+        if step.subject not in (DISK, FLOOR)
     ]
 
     keys = [step.case.key for step in steps]
@@ -163,18 +177,17 @@ def test_setup_is_abandoned_once_it_is_far_too_slow(monkeypatch: pytest.MonkeyPa
         report_progress(20, 1100)
 
 
-def test_classic_queue_and_p99_have_their_own_targets() -> None:
+def test_cpu_time_and_p99_have_their_own_targets() -> None:
     stored = {
-        "awaited": result_of("rate", {COMPILED: 300, INTERPRETED: 1, RABBITMQ: 100, CLASSIC: 400}),
+        "celery": result_of("broker_cpu_us", {COMPILED: 40, INTERPRETED: 1, RABBITMQ: 100}),
         "size/16": result_of("confirm_p99_ms", {COMPILED: 11, INTERPRETED: 1, RABBITMQ: 10}),
     }
 
     rows = [line.strip("| ").split(" | ") for line in report.render_targets(stored).splitlines()[2:-2]]
 
     assert [(row[2], row[4]) for row in rows] == [
-        ("3.00", "met"),
+        ("0.400", "met"),
         ("1.10", "**missed**"),
-        ("0.750", "**missed**"),
     ]
 
 
