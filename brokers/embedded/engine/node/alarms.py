@@ -100,6 +100,8 @@ class Alarms:
         self._largest_vhost_samples: deque[int] = deque(maxlen=RELEASE_DELAY_CHECKS)
         queues.publish_backlog.window_bytes = 2 * self.throttle_bytes
         queues.publish_backlog.on_full = lambda vhost: flow.vhosts.setdefault(vhost, "")
+        queues.publish_backlog.resume_bytes = self._resume_bytes
+        queues.publish_backlog.on_drained = self._on_backlog_drained
         self._next_gc_at = 0.0
         self.active: frozenset[str] = frozenset()
         """The alarms of this node."""
@@ -126,6 +128,13 @@ class Alarms:
             return True
         return bool(self._replies.sending_vhosts or self.congested_vhosts or self._shares.blocked_vhosts)
 
+    def _on_backlog_drained(self, vhost: str) -> None:
+        """Resume throttled publishers now. A fast disk would otherwise be idle until the next tick."""
+        if vhost in self._flow.vhosts:
+            # The caller is still handling the commit, and a resumed connection publishes at once.
+            self._scheduler.slice.defer(self.tick)
+            self._scheduler.wake()
+
     def _record_loop_delay(self) -> None:
         self.delay += 0.05 * (max(0.0, self._scheduler.tick_delay) - self.delay)
 
@@ -137,7 +146,7 @@ class Alarms:
         self.tick()
 
     def tick(self) -> None:
-        """Block or unblock publishers. Called on every tick and for every report from a peer."""
+        """Block or unblock publishers. Called on every tick, for every report from a peer, and after a backlog."""
         reason = self._blocked_reason()
         if reason != self.blocked:
             self.blocked = reason

@@ -72,6 +72,28 @@ async def check_confirmed(client: AmqpClient, queue: str, *, is_durable: bool) -
     await client.expect(m.BasicAck)
 
 
+def test_a_throttled_publisher_resumes_with_the_commit_instead_of_the_next_tick(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await connect(broker)
+        await client.call(m.QueueDeclare("q", durable=True))
+        node = broker.node
+        count = 2 * node.queues.publish_backlog.window_bytes // len(BODY)
+        monkeypatch.setattr(node.scheduler, "tick", lambda now, is_full: node.scheduler.wake())
+
+        client.received.clear()
+        for _ in range(count):
+            client.send(publish(1, BODY))
+        assert client.socket.connection.is_paused
+
+        await until(
+            lambda: any(isinstance(ack, m.BasicAck) and ack.delivery_tag == count for ack in client.received)
+        )
+
+    run(scenario)
+
+
 def test_a_full_transient_queue_blocks_only_its_publishers_until_it_is_purged(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         other = await connect(broker, "other")

@@ -94,9 +94,11 @@ class PublishBacklog:
         "allowance",
         "blocked",
         "max_batch_bytes",
+        "on_drained",
         "on_full",
         "proxies",
         "rejecting_queue",
+        "resume_bytes",
         "vhosts",
         "window_bytes",
     )
@@ -109,6 +111,9 @@ class PublishBacklog:
         """Limits each virtual host's batches that are sent and not yet committed. Sending copies a batch."""
         self.on_full: Callable[[str], object] = len
         """Called with the name of a virtual host whose backlog exceeds ``window_bytes``."""
+        self.resume_bytes = 0
+        self.on_drained: Callable[[str], object] = len
+        """Called with the name of a virtual host whose backlog a commit has lowered to ``resume_bytes``."""
         self.proxies: dict[QueueProxy, None] = {}
         """The queue proxies that have uncommitted batches (an ordered set)."""
         self.allowance = inf
@@ -525,6 +530,7 @@ class ProxyPublishes:
 
     def on_published(self, node: int, message: m.Published) -> None:
         waiting = self.unconfirmed
+        previous_bytes = self.backlog.size - self.backlog.exempt_bytes
         while waiting and waiting[0].serial <= message.serial:
             batch = waiting.popleft()
             self.backlog.size -= batch.size
@@ -559,6 +565,8 @@ class ProxyPublishes:
             self._proxy.schedule_flush()
         if self.backlog.waiting:
             self.backlog.resume()
+        if previous_bytes > self._node_backlog.resume_bytes >= self.backlog.size - self.backlog.exempt_bytes:
+            self._node_backlog.on_drained(self.backlog.usage.name)
 
     def on_batch_truncated(self, node: int, message: m.BatchTruncated) -> None:
         self._accepted_counts[message.serial] = message.accepted
