@@ -303,6 +303,8 @@ ONE_NODE: Final = (
         "one-node-64-kib",
         "One node, classic queue: 64 KiB messages",
         _throughput(Workload(LARGE_MESSAGE_BYTES)),
+        targets=[Target(1), Target(0.8, DISK)],
+        subjects=(*BROKERS, DISK),
         setup_s=1,
     ),
 )

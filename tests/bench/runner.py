@@ -275,7 +275,7 @@ def _measure(step: Step, clusters: Clusters, limits: Limits) -> Metrics:
         clusters.discard()
         os.sync()
         return (
-            measure_disk(limits, LARGE_MESSAGE_BYTES)
+            measure_disk(limits, LARGE_MESSAGE_BYTES, step.case.nodes)
             if step.subject == DISK
             else light_load.measure_floor(limits)
         )

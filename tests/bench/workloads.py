@@ -221,7 +221,7 @@ class CpuMeter:
         self._started_at = time.perf_counter()
 
     def metrics(self, messages: float) -> Metrics:
-        """Return the rate of ``messages`` and the CPU time for each of them: in total, and the busiest node first."""
+        """Return the rate of ``messages`` and the CPU time for each, in total and by node, busiest first."""
         elapsed_s = time.perf_counter() - self._started_at
         own_s = time.process_time() - self._own_s
         if not messages:
@@ -531,7 +531,7 @@ def measure_outage(trial: Trial) -> Metrics:
     return {"outage_ms": max(waits_s[before:]) * 1000}
 
 
-def measure_disk(limits: Limits, size: int, replicas: int = 3) -> Metrics:
+def measure_disk(limits: Limits, size: int, replicas: int) -> Metrics:
     """Return the messages per second that the disk can store if each replica only appends and syncs."""
     block = os.urandom(DISK_WRITE_BYTES)
     started_at = time.perf_counter()
