@@ -236,6 +236,7 @@ class TopologyLease:
         """Give up the lease permanently, so that peers need not wait for it to expire."""
         self._is_active = False
         self._expires_at = self._read_lease_expires_at = -inf
+        self.reschedule()
         for node in self._peers:
             self._send_frame(node, FrameType.RELEASE, 0, 0)
 
@@ -267,7 +268,8 @@ class TopologyLease:
             return 0.0
         renewed_at = self._renew_at - RENEW_INTERVAL_S
         can_wait = self._expires_at - renewed_at > MIN_REMAINING_S
-        return self._renew_at - now + (RENEW_INTERVAL_S / 2 if can_wait else 0.0)
+        renew_at = self._renew_at + (RENEW_INTERVAL_S / 2 if can_wait else 0.0)
+        return min(renew_at, self._expires_at) - now
 
     def tick(self) -> None:
         """Renew the lease when due, and complete topology changes that waited for a peer's lease to expire.
