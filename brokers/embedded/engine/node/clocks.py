@@ -104,12 +104,15 @@ class SteadyClock:
         self._since = ticks
         self._slew = slew
 
-    def on_peer_time(self, peer_time: int, in_use: bool) -> None:
+    def on_peer_time(self, peer_time: int, in_use: bool, paused_s: float = 0.0) -> None:
         """Adopt a connecting peer's time, unless this clock is already in use.
 
         A peer whose clock is in use takes precedence over a peer that is starting too. Between two starting
-        nodes the earlier time wins, because it cannot expire anything prematurely.
+        nodes the earlier time wins, because it cannot expire anything prematurely. If this process has been paused
+        for ``paused_s``, the peer's reading may be that old, and a clock that is ahead by less is not set back.
         """
+        if paused_s > MAX_TICK_GAP_S and 0 <= self.now() - peer_time <= 1000 * paused_s:
+            return
         if not self.in_use and (in_use or (not self._is_synchronized and peer_time < self.now())):
             self._rebase(peer_time * NS_PER_MS, self._ticks(), 0)
             self._is_synchronized |= in_use

@@ -157,6 +157,14 @@ def test_starting_node_adopts_the_time_of_a_running_node(tmp_path: Path) -> None
     assert clock.now() == serving.clock.now(), "a clock that is in use must not be set"
 
 
+@pytest.mark.parametrize(("ahead_ms", "is_set_back"), [(4000, False), (7000, True)])
+def test_a_pause_can_explain_an_earlier_peer_time(tmp_path: Path, ahead_ms: int, is_set_back: bool) -> None:
+    clock = Machine(tmp_path, "1").clock
+    peer_time = clock.now() - ahead_ms
+    clock.on_peer_time(peer_time, True, paused_s=6)
+    assert (clock.now() == peer_time) == is_set_back
+
+
 def test_two_starting_nodes_agree_on_the_earlier_time(tmp_path: Path) -> None:
     first = Machine(tmp_path, "1")
     second = Machine(tmp_path, "2")

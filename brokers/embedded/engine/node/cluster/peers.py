@@ -359,6 +359,8 @@ class Peers:
         self.last_close_reason = ""
         """Nodes redial immediately, so a repeated reason is logged only once."""
         self._next_heartbeat_at = 0.0
+        self._expected_time = inf
+        """The loop time of the last tick, had this process never been paused since ``start``."""
         self.has_silent_peer = False
         """True if a peer has missed a heartbeat, so that its silence must be measured precisely."""
         self._is_degraded = asyncio.Event()
@@ -440,7 +442,8 @@ class Peers:
         This node's record of the peer's log stays unchanged until the peer's first heartbeat, which shows that
         the peer has checked it.
         """
-        self._clock.on_peer_time(*hello.time)
+        paused_s = asyncio.get_running_loop().time() - self._expected_time
+        self._clock.on_peer_time(*hello.time, paused_s=paused_s)
         boot, segment, size = hello.logs.get(str(self._me.id), (self._boot, *ZERO_POSITION))
         self._on_peer_record(hello.id, boot, (segment, size))
 
@@ -535,6 +538,7 @@ class Peers:
         accept_tunnel: port.Acceptor | None = None,
     ) -> None:
         """Listen on the cluster port for peers and control clients, and keep dialing every node with a lower ID."""
+        self._expected_time = asyncio.get_running_loop().time()
         self.set_members(others)
         acceptors: dict[str, port.Acceptor] = {
             auth.PEER: partial(PeerConnection, self, None),
@@ -733,6 +737,7 @@ class Peers:
 
     def tick(self, now: float, elapsed_s: float) -> None:
         """Send heartbeats, and close the connections that have timed out. ``elapsed_s`` excludes any stall."""
+        self._expected_time += elapsed_s
         is_heartbeat_due = now >= self._next_heartbeat_at
         direct_count = 0
         self._next_heartbeat_at = next_multiple(now, POSITION_INTERVAL_S)
