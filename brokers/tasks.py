@@ -21,7 +21,7 @@ def fail_abandoned_operations() -> None:
         logger.warning("marked %d running operations as failed because their process died", count)
 
 
-@shared_task(name=worker.TASK_NAME, time_limit=24 * 3600)
+@shared_task(name=worker.TASK_NAME, time_limit=24 * 3600, acks_late=True)
 def run_operation(pk: int) -> None:
     """Run a background operation for one time slice, or until it can be safely interrupted."""
     if worker.run_slice(pk):

@@ -5,9 +5,9 @@ Terms used throughout this app:
 subject
     The object that a metric or an alert is about: a cluster, node, queue or console service.
 collector
-    The ``mqconsole collect`` service, which stores the metrics of all clusters.
+    The service that stores the metrics of all clusters.
 watcher
-    The ``mqconsole watch`` service, which evaluates alert rules when Celery does not. It is unrelated to
+    The service that evaluates alert rules and sends notifications. It is unrelated to
     ``ClusterWatcher``, the thread that follows one cluster's live state.
 home cluster
     The cluster that the console's own Celery tasks use as their broker.

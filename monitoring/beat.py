@@ -19,9 +19,9 @@ from django_celery_beat.schedulers import DatabaseScheduler, ModelEntry
 from brokers.framework.db import leases
 from brokers.framework.db.polling import prepare, recycle_connection
 from brokers.models import Operation
-from brokers.system import clock
+from brokers.system import clock, watchdog
 from monitoring import heartbeats
-from monitoring.models import Notification, Route
+from monitoring.alerts.schedule import WATCHER_TASKS
 from monitoring.models.alerts import Heartbeat
 
 logger = logging.getLogger(__name__)
@@ -30,14 +30,9 @@ HEARTBEAT_INTERVAL_S: Final = 2.0
 """The minimum time between heartbeats."""
 LEASE_DURATION: Final = timedelta(seconds=15)
 _ACTIVE_STATES: Final = (Operation.State.CONFIRMED, Operation.State.RUNNING)
-_UNDELIVERED_STATES: Final = (Notification.State.WAITING, Notification.State.SENDING)
 _WORK_QUERIES: Final = {
     "brokers.tasks.resume_operations": [
         prepare(Operation.objects.filter(state__in=_ACTIVE_STATES).values("pk")[:1])
-    ],
-    "monitoring.tasks.deliver_notifications": [
-        prepare(Notification.objects.filter(state__in=_UNDELIVERED_STATES).values("pk")[:1]),
-        prepare(Route.objects.filter(after__gt=0).values("pk")[:1]),  # An escalation may become due.
     ],
 }
 """These frequent tasks are sent only if one of their queries finds a row. Each message costs all nodes a sync."""
@@ -110,8 +105,14 @@ class Scheduler(DatabaseScheduler):
             self._heap = None
             self._heap_invalidated = False
 
+    def _ensure_connected(self) -> Any:
+        with watchdog.without_deadline():
+            return super()._ensure_connected()
+
     def apply_entry(self, entry: Any, producer: Any = None) -> None:
-        """Send a due task, unless it is known to have no work."""
+        """Send a due task, unless the watcher runs it or it is known to have no work."""
+        if entry.task in WATCHER_TASKS:
+            return
         try:
             if entry.task in _WORK_QUERIES and not any(find() for find in _WORK_QUERIES[entry.task]):
                 return
@@ -125,7 +126,8 @@ class Scheduler(DatabaseScheduler):
         This machine may be able to reach the database but not a quorum of broker nodes.
         """
         try:
-            return super().apply_async(*args, **kwargs)
+            with watchdog.without_deadline():  # A broker with an alarm or without a quorum blocks publishers.
+                return super().apply_async(*args, **kwargs)
         except SchedulingError:
             leases.release(_heartbeat_queryset(), self._lease_token)
             self._next_renewal = clock.monotonic() + 2 * HEARTBEAT_INTERVAL_S

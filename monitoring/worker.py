@@ -1,6 +1,6 @@
 """The Celery worker's heartbeat, recorded while its consumer is connected and its loop is running.
 
-It does not show whether the pool executes tasks. The rule evaluation heartbeat covers that.
+It does not show whether the pool executes tasks. Their time limits cover that.
 """
 
 from __future__ import annotations
@@ -8,10 +8,13 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from contextlib import ExitStack
 from typing import Any, Final
 
 from celery import bootsteps
 from kombu.asynchronous.timer import Entry
+
+from brokers.system.watchdog import Deadline
 
 logger = logging.getLogger(__name__)
 
@@ -33,9 +36,12 @@ class HeartbeatStep(bootsteps.StartStopStep):
         self._stop = threading.Event()
         self._last_tick = 0.0
         self._timer: Entry | None = None
+        self._deadline = Deadline("the Celery worker's loop")
+        self._while_connected = ExitStack()
 
     def start(self, parent: Any) -> None:
         """Start the heartbeat once the consumer is connected."""
+        self._while_connected.enter_context(self._deadline)
         self._tick()
         self._stop = threading.Event()
         if parent.timer is not None:
@@ -46,6 +52,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
 
     def stop(self, parent: Any) -> None:
         """Stop the heartbeat when the connection is lost or the worker shuts down."""
+        self._while_connected.close()
         self._stop.set()
         if self._timer is not None:
             self._timer.cancel()
@@ -53,6 +60,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
 
     def _tick(self) -> None:
         self._last_tick = time.monotonic()
+        self._deadline.renew()
 
     def _write_heartbeats(self, stop: threading.Event) -> None:
         # Imported here: this module is loaded before Django is set up.

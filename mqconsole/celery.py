@@ -5,12 +5,13 @@ import os
 import sys
 from typing import Any
 
-from celery import Celery
+from celery import Celery, Task
 from celery.signals import worker_init, worker_process_init, worker_ready
 from django.conf import settings
 
 from brokers.embedded.supervisor import console_login, task_broker
 from brokers.system.allocator import start_trimming
+from brokers.system.watchdog import Deadline
 from monitoring.worker import HeartbeatStep
 
 logger = logging.getLogger(__name__)
@@ -31,6 +32,14 @@ for _name in (
     "LOADER",
 ):
     os.environ.pop(f"CELERY_{_name}", None)
+
+
+class TimeLimitedTask(Task):  # type: ignore[type-arg]  # Only the type stubs are generic.
+    """A task whose time limit the watchdog enforces, because Celery's thread pool does not."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        with Deadline(f"the task {self.name}", self.time_limit or self.app.conf.task_time_limit):
+            return self.run(*args, **kwargs)
 
 
 class ConsoleCelery(Celery):
@@ -68,7 +77,7 @@ def _check_broker(**kwargs: Any) -> None:
 
 # Celery's Django integration puts the working directory on sys.path, where a user's files would shadow modules.
 _search_path = sys.path.copy()
-app = ConsoleCelery("mqconsole")
+app = ConsoleCelery("mqconsole", task_cls=TimeLimitedTask)
 sys.path[:] = _search_path
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks()

@@ -92,8 +92,9 @@ GROUPS: Final[dict[str, tuple[Subcommand, ...]]] = {
         Subcommand("config", "Check rabbitmq.conf and show the broker's settings", needs_database=False),
         Subcommand("check", "Check the settings (--deploy: for production)", needs_database=False),
         Subcommand("collectstatic", "Copy the static files to MQ_STATIC_ROOT", needs_database=False),
-        Subcommand("collect", "Run the metrics collector"),
-        Subcommand("watch", "Run the watcher, which sends alerts when Celery is down"),
+        Subcommand("services", "Run the Celery worker, beat, the collector and the watcher"),
+        Subcommand("collect", "Run only the collector and the watcher"),
+        Subcommand("watch", "Run only the watcher, which evaluates the alert rules"),
         Subcommand("manage", "Run any other Django management command", needs_database=False),
     ),
 }

@@ -12,11 +12,10 @@ from brokers.embedded.supervisor import fork_server
 from brokers.embedded.supervisor.console import ConsoleSettings, raise_oom_score
 
 SHARED_MODULES: Final = (
-    "celery.apps.beat",
-    "celery.apps.worker",
-    "celery.concurrency.prefork",
+    "celery.concurrency.thread",
     "celery.worker.consumer",
     "mqconsole.cli",
+    "mqconsole.services",
     "mqconsole.urls",
 )
 """Modules that several processes use. Daphne is not among them: importing it creates an event loop."""

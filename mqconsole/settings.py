@@ -174,7 +174,7 @@ if _password := env.DATABASE_PASSWORD:
         )
     _database["PASSWORD"] = _password
 if _database["ENGINE"] == "django.db.backends.sqlite3":
-    # Several processes write (web, worker, beat). WAL keeps readers from blocking, and writers wait for the
+    # Several processes write (web, services, commands). WAL keeps readers from blocking, and writers wait for the
     # lock. Transactions take the write lock at BEGIN, because upgrading to it later fails without waiting.
     _database["OPTIONS"] = {
         "transaction_mode": "IMMEDIATE",
@@ -340,7 +340,9 @@ CELERY_ACCEPT_CONTENT = ["json"]
 CELERY_TASK_DEFAULT_QUEUE = "mqconsole"
 # SQLite parses the whole schema for each new connection, which costs more than most periodic tasks.
 CELERY_DB_REUSE_MAX = 100 if "sqlite" in _database["ENGINE"] else None
-CELERY_TASK_ACKS_LATE = True
+# A task that exceeds its time limit ends the process, and must not be delivered to the next one. No work is lost:
+# beat repeats the periodic tasks, and one of them resumes the operations.
+CELERY_TASK_ACKS_LATE = False
 CELERY_TASK_TIME_LIMIT = 300
 CELERY_TIMEZONE = "UTC"
 CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP = True
@@ -361,7 +363,6 @@ CELERY_BEAT_SCHEDULE = {
         ("export audit head", "mqconsole.audit.tasks.export_audit_head", 60),
         ("revalidate single sign-on users", "mqconsole.accounts.tasks.revalidate_single_sign_on_users", 60),
         ("delete expired sign-in records", "mqconsole.accounts.tasks.delete_expired_sign_in_records", 600),
-        ("deliver notifications", "monitoring.tasks.deliver_notifications", 5),
         ("delete expired records", "monitoring.tasks.delete_expired_records", 3600),
     )
 }

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
-import threading
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -35,7 +33,6 @@ from brokers.management.interruption import (
 from brokers.management.options import add_parameter_options, parse_time, read_parameter_options
 from brokers.management.subcommands import Subcommands
 from brokers.models import Cluster, Operation
-from brokers.system.allocator import start_trimming
 from brokers.system.secret_url import SecretUrl
 
 PROGRESS_BAR_WIDTH: Final = 30
@@ -363,12 +360,3 @@ def store_location(text: str) -> str:
     if "://" in text and str(url := SecretUrl(text, "path")) != text:  # Operations store and display it.
         raise CommandError(f"Remove the credentials from {url}. Set them in MQ_BACKUPS or FSSPEC_ variables.")
     return os.path.abspath(os.path.expanduser(text)) if text and "://" not in text else text
-
-
-def run_until_signal(run: Callable[[threading.Event], None]) -> None:
-    """Run a service: call ``run`` with an event that SIGTERM or SIGINT sets."""
-    start_trimming()
-    stop = threading.Event()
-    for signal_number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(signal_number, lambda *_: stop.set())
-    run(stop)

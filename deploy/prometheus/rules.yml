@@ -637,7 +637,7 @@ groups:
           severity: warning
           rule: checks-silent
         annotations:
-          summary: "Celery has not evaluated the rules for {{ $value | humanizeDuration }}."
+          summary: "Alert rules have not been evaluated for {{ $value | humanizeDuration }}."
           runbook_url: https://mq.example.org/runbooks/checks-silent/
       - alert: MqconsoleWatcherSilent
         expr: >-

@@ -1,6 +1,6 @@
 """Evaluates all alert rules for all clusters, stores the results and enqueues notifications.
 
-Evaluations by Celery and by the watcher are serialized. Metrics are read without a lock, results are written
+Evaluations by several processes are serialized. Metrics are read without a lock, results are written
 under a lock, and a result older than the last one written is discarded, so no change is written twice. A
 previous evaluation with a future timestamp (the clock was set back) is ignored.
 """
@@ -57,21 +57,15 @@ class EvaluationResult:
     next_due_s: float | None = None
 
 
-def run(service: str, now: datetime | None = None, *, poll_directly: bool = False) -> EvaluationResult:
-    """Evaluate all enabled rules and record a heartbeat for ``service``.
-
-    ``service`` is a name from ``monitoring.heartbeats``. With ``poll_directly``, the clusters are polled and
-    the collector's latest values are not used.
-    """
+def run(now: datetime | None = None) -> EvaluationResult:
+    """Evaluate all enabled rules, and record the heartbeat of the checks."""
     now = now or timezone.now()
     started = time.monotonic()
     period_s = check_period_s()
-    last_evaluation = heartbeats.last_time(heartbeats.EVALUATION, now)
-    if last_evaluation is None or now - last_evaluation > _max_pause(period_s):
-        heartbeats.record(heartbeats.EVALUATION_RESUMED, now)
+    _record_end_of_downtime(now, period_s)
     heartbeats.record_redis_status(now)
     clusters = list(Cluster.objects.all())
-    snapshots = metrics.read_snapshots(clusters, now, poll_directly=poll_directly)
+    snapshots = metrics.read_snapshots(clusters, now)
     enabled_rules = list(Rule.objects.filter(enabled=True))
     rules = {}
     findings = {}
@@ -101,7 +95,7 @@ def run(service: str, now: datetime | None = None, *, poll_directly: bool = Fals
         outbox.enqueue_missed()
         heartbeat.at = now
         heartbeat.save(update_fields=["at"])
-        heartbeats.record(service, now)
+        heartbeats.record(heartbeats.CHECKS, now)
     return EvaluationResult(True, len(changes), min(pending_delays_s, default=None))
 
 
@@ -110,6 +104,17 @@ def is_overdue() -> bool:
     now = timezone.now()
     last = heartbeats.last_time(heartbeats.EVALUATION, now)
     return last is not None and now - last > _max_pause(check_period_s())
+
+
+def _record_end_of_downtime(now: datetime, period_s: float) -> None:
+    last_evaluation = heartbeats.last_time(heartbeats.EVALUATION, now)
+    if last_evaluation is not None:
+        if now - last_evaluation <= _max_pause(period_s):
+            return
+        resumed = heartbeats.last_time(heartbeats.EVALUATION_RESUMED, now)
+        if resumed is not None and resumed > last_evaluation:
+            return  # The evaluations are failing, so the heartbeat of the checks must keep aging.
+    heartbeats.record(heartbeats.EVALUATION_RESUMED, now)
 
 
 def _max_pause(period_s: float) -> timedelta:

@@ -46,21 +46,18 @@ MetricsByKind = dict[str, dict[str, dict[str, float]]]
 """Subject kind -> subject name -> metric -> value."""
 
 
-def read_snapshots(
-    clusters: Iterable[Cluster], now: datetime, *, poll_directly: bool = False
-) -> dict[int, MetricsSnapshot]:
+def read_snapshots(clusters: Iterable[Cluster], now: datetime) -> dict[int, MetricsSnapshot]:
     """Return a snapshot of each cluster's metrics, by primary key.
 
-    The metrics of the console's services are added to the home cluster. ``poll_directly`` bypasses the
-    collector, whose connection may hang when Celery's does. This can take up to ``POLL_TIMEOUT_S``, so do not
-    hold a lock while calling it.
+    The metrics of the console's services are added to the home cluster. Without recent values from the
+    collector, this can take up to ``POLL_TIMEOUT_S``, so do not hold a lock while calling it.
     """
     cluster_list = list(clusters)
     at = now.timestamp()
     snapshots: dict[int, MetricsSnapshot] = {}
     missing = []
     for cluster in cluster_list:
-        snapshot = None if poll_directly else _read_collected(cluster, at)
+        snapshot = _read_collected(cluster, at)
         if snapshot is None:
             missing.append(cluster)
         else:

@@ -9,6 +9,9 @@ from django.conf import settings
 from django.utils import timezone
 
 EVALUATION_TASK: Final = "monitoring.tasks.evaluate_rules"
+DELIVERY_TASK: Final = "monitoring.tasks.deliver_notifications"
+WATCHER_TASKS: Final = frozenset({EVALUATION_TASK, DELIVERY_TASK})
+"""The watcher runs these tasks without a message, so that they do not depend on the broker."""
 PERIODIC_TASK_NAME: Final = "evaluate rules"
 
 
@@ -28,8 +31,6 @@ def ensure_periodic_task(using: str = "default") -> None:
         name=PERIODIC_TASK_NAME,
         task=EVALUATION_TASK,
         interval=interval_schedule,
-        # An evaluation that has been queued for a whole period is superseded by the next one.
-        expire_seconds=settings.MQ_CHECK_PERIOD,
         description="Evaluates the alert rules. Its interval is the check period.",
     )
 

@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import uuid
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Final
 
-from celery import current_app
 from django.db import transaction
 from django.db.models import Exists, Min, OuterRef, QuerySet
 from django.utils import timezone
-from kombu.exceptions import OperationalError
 
 from brokers.framework.db import leases
 from monitoring.models import Alert, AlertChange, Notification, Route
 from monitoring.notifications import payload, routing
 
-logger = logging.getLogger(__name__)
-
-DELIVERY_TASK: Final = "monitoring.tasks.deliver_notifications"
 State = Notification.State
 _SENT_STATES: Final = (State.DELIVERED, State.SENDING)
+_has_new_notifications: Final = threading.Event()
 
 
 def enqueue(changes: Sequence[AlertChange]) -> int:
@@ -224,17 +219,11 @@ def _resolved_notifications(change: AlertChange, routes: Sequence[Route]) -> lis
 
 
 def wake_sender() -> None:
-    """Ask a Celery worker to send due notifications, without blocking: the broker may be down.
-
-    If the task cannot be sent, the next periodic run or the watcher delivers them.
-    """
-    threading.Thread(target=_send_task, name="wake-sender", daemon=True).start()
+    """End this process's ``wait_for_notifications``. The watchers of other processes poll."""
+    _has_new_notifications.set()
 
 
-def _send_task() -> None:
-    try:
-        current_app.send_task(DELIVERY_TASK, retry=False)
-    except (OperationalError, OSError) as error:
-        logger.warning(
-            "Cannot send the delivery task; notifications will wait for the next periodic run: %s", error
-        )
+def wait_for_notifications(timeout_s: float) -> None:
+    """Wait until this process has committed a notification, or for ``timeout_s``."""
+    if _has_new_notifications.wait(timeout_s):
+        _has_new_notifications.clear()

@@ -1,7 +1,7 @@
 """``python -m tests.bench.alerts``: measure the time from a fault to its notification, in check periods.
 
-Runs three real nodes and the console's production processes: the Celery worker and beat (on the same
-cluster), the collector and the watcher. Rules and check period are the defaults. The fault's position within
+Runs three real nodes and the console's services process, whose Celery broker is the same
+cluster. Rules and check period are the defaults. The fault's position within
 the check period varies across trials to include the worst case. Notifications go to a webhook. Prints each
 trial, and the median and maximum per fault type. Asserts nothing.
 """
@@ -39,6 +39,7 @@ class Trials:
             "killed": self._kill,
             "frozen": self._freeze,
             "stopped": self._stop,
+            "hung": self._freeze_all,
         }
 
     def run(self, kind: str) -> list[float]:
@@ -69,11 +70,11 @@ class Trials:
         seconds = self._cluster.wait_for(
             notification_latency, f"a notification for {expected_alert} arrives", WAIT_TIMEOUT_S
         )
-        self._recover(node)
+        self._recover()
         return seconds
 
     def _wait_for_phase(self, phase: float) -> None:
-        """Wait until Celery evaluates rules and no alert is active, then until ``phase`` of the period."""
+        """Wait until the rules are evaluated and no alert is active, then until ``phase`` of the period."""
         from monitoring import heartbeats
         from monitoring.alerts.schedule import check_period_s
         from monitoring.models import Alert
@@ -85,7 +86,7 @@ class Trials:
                 and last.timestamp() > since
                 and not Alert.objects.filter(resolved=None, subject_kind__in=("node", "cluster")).exists()
             ),
-            "Celery evaluates rules and no alert is active",
+            "the rules are evaluated and no alert is active",
             WAIT_TIMEOUT_S,
         )
         # An alert that fires three times within minutes counts as flapping and is notified only once.
@@ -107,9 +108,14 @@ class Trials:
             self._cluster.kill(name)
         return "cluster-unreachable", ""
 
-    def _recover(self, node: str) -> None:
-        if node in self._cluster.running():
-            self._cluster.resume(node)
+    def _freeze_all(self, _node: str) -> tuple[str, str]:
+        for name in self._cluster.names:
+            self._cluster.pause(name)
+        return "cluster-unreachable", ""
+
+    def _recover(self) -> None:
+        for name in self._cluster.running():
+            self._cluster.resume(name)
         for name in self._cluster.names:
             if name not in self._cluster.running():
                 self._cluster.start_node(name)
@@ -131,13 +137,12 @@ def prepare(programs: Services, hook: Webhook) -> None:
     )
     # The keep-firing duration is irrelevant here.
     Rule.objects.update(keep_firing=0)
-    for name in ("worker", "beat", "watcher", "collector"):
-        programs.start(name)
+    programs.start("services")
 
 
 def main() -> None:
     """Run the trials one after another."""
-    kinds = ("killed", "frozen", "stopped")
+    kinds = ("killed", "frozen", "stopped", "hung")
     parser = argparse.ArgumentParser(prog="python -m tests.bench.alerts", description=__doc__)
     parser.add_argument("--trials", type=int, default=10, help="trials per fault type (default: 10)")
     parser.add_argument(
@@ -145,7 +150,7 @@ def main() -> None:
         nargs="+",
         choices=kinds,
         default=kinds,
-        help="killed or frozen: one node; stopped: all nodes",
+        help="killed or frozen: one node; stopped or hung: all nodes",
     )
     options = parser.parse_args()
     with ExitStack() as stack:

@@ -1,8 +1,9 @@
-"""``python -m tests.bench.startup``: measure a first start with one node, and the idle memory afterwards.
+"""``python -m tests.bench.startup``: measure a first start, and the idle memory afterwards.
 
 "AMQP" is the time until a client can open a connection. "Console" is the time until the initial user has signed in
 (for RabbitMQ: until its management API accepts the user). Memory is the proportional set size (PSS). Reports
-medians of interleaved runs, compared with RabbitMQ if installed. Asserts nothing.
+medians of interleaved runs, with one node and with the three of ``make run``, compared with one RabbitMQ node
+if installed. Asserts nothing.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -74,13 +76,13 @@ def time_startup(started: float, amqp_port: int, sign_in: Callable[[], object]) 
     return {"AMQP (s)": amqp, "Console (s)": console}
 
 
-def measure_mqconsole(home: Path, idle_s: float) -> Results:
+def measure_mqconsole(home: Path, idle_s: float, nodes: int = 1) -> Results:
     from tests.cluster.stack import ADMIN, RunProcess, WebSession  # It imports models.
 
-    amqp = free_base_port(1)
+    amqp = free_base_port(nodes)
     http = free_port()
     started = time.monotonic()
-    run = RunProcess(home, amqp, http, MQ_NODES="1", MQ_ADMIN_PASSWORD=ADMIN[1])
+    run = RunProcess(home, amqp, http, MQ_NODES=str(nodes), MQ_ADMIN_PASSWORD=ADMIN[1])
     try:
         times = time_startup(started, amqp, lambda: WebSession(f"http://localhost:{http}", *ADMIN))
         run.wait_until_up()
@@ -88,9 +90,11 @@ def measure_mqconsole(home: Path, idle_s: float) -> Results:
         log = (home / "logs" / "supervisor.log").read_text()
         names = {int(pid): name for name, pid in re.findall(r"(\S+) started \(pid (\d+)\)", log)}
         memory = {"  supervisor": proportional_mb(run.process.pid)}
+        running = descendants(run.process.pid)
         for pid, name in names.items():
-            memory[f"  {name}"] = sum(map(proportional_mb, (pid, *descendants(pid))))
-        return {**times, "Idle memory (MB)": sum(memory.values()), **memory}
+            if pid in running:
+                memory[f"  {name}"] = sum(map(proportional_mb, (pid, *descendants(pid))))
+        return {**times, "Idle memory (MB)": sum(memory.values()), "Processes": 1 + len(running), **memory}
     finally:
         run.interrupt()
 
@@ -110,7 +114,10 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--idle", type=float, default=30, help="seconds before memory is measured")
     options = parser.parse_args()
-    brokers = {"mqconsole": measure_mqconsole}
+    brokers: dict[str, Callable[[Path, float], Results]] = {
+        "mqconsole": measure_mqconsole,
+        "three nodes": partial(measure_mqconsole, nodes=3),
+    }
     if rabbitmq.REFERENCE.is_installed:
         brokers[f"RabbitMQ {rabbitmq.REFERENCE.series}"] = measure_rabbitmq
     else:
@@ -128,7 +135,8 @@ def main() -> None:
     print(f"Medians of {options.runs} runs on {os.cpu_count()} cores; load average {os.getloadavg()[1]:.1f}")
     print(f"{'':20}" + "".join(f"{broker:>16}" for broker in brokers))
     for row, values in samples.items():
-        print(f"{row:20}" + "".join(f"{statistics.median(runs):16.1f}" for runs in values.values()))
+        cells = (f"{statistics.median(values[broker]):.1f}" if broker in values else "" for broker in brokers)
+        print(f"{row:20}" + "".join(f"{cell:>16}" for cell in cells))
 
 
 if __name__ == "__main__":

@@ -20,16 +20,15 @@ EVALUATE_SCRIPT = """
 import time
 from monitoring.alerts import evaluation
 from monitoring.models import Alert, Channel, Route
-from monitoring.notifications import outbox, sender
+from monitoring.notifications import sender
 hook = {{"url": {hook!r}, "secret": "a secret of the two of us"}}
 for name, kind, settings in (("bell", "webhook", hook), ("post", "email", {{"to": ["ops@example.org"]}})):
     channel, _ = Channel.objects.get_or_create(name=name, defaults={{"kind": kind, "settings": settings}})
     Route.objects.get_or_create(channel=channel, min_severity="critical")
-outbox.wake_sender = lambda: None  # No worker is running; deliver_due() below sends them.
 deadline = time.monotonic() + 50
 while not Alert.objects.filter(rule__slug="node-down", subject="node2", state__in={states}).exists():
     assert time.monotonic() < deadline, list(Alert.objects.values_list("text", "state"))
-    evaluation.run("watcher", poll_directly=True)
+    evaluation.run()
     time.sleep(0.3)
 sender.deliver_due()
 """

@@ -189,7 +189,7 @@ def test_bad_deployment_opens_the_breaker_and_recovers(stack: Stack, overview: P
 
 
 def test_traffic_resumes_after_the_collector_is_killed(stack: Stack, demo: None) -> None:
-    stack.kill("collector")
+    stack.kill("services")
     backlog = stack.cluster.queue(shop.PAYMENTS, shop.VHOST)["messages"]
     stack.cluster.wait_for(
         lambda: stack.cluster.queue(shop.PAYMENTS, shop.VHOST)["messages"] > backlog + 20, "payments grows"

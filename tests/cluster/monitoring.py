@@ -17,7 +17,6 @@ from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue
 from brokers.framework.live.watcher import statistics_of
 from brokers.models import Cluster
-from monitoring import heartbeats
 from monitoring.alerts import evaluation
 from monitoring.flows.observations import Observation
 from monitoring.flows.problems import STEP_S
@@ -69,7 +68,7 @@ class AlertHarness:
     def evaluate(self) -> None:
         """Collect and store metrics, evaluate the rules, and send notifications."""
         self._collect()
-        evaluation.run(heartbeats.CHECKS)
+        evaluation.run()
         sender.deliver_due()
 
     def _collect(self) -> None:

@@ -1,4 +1,4 @@
-"""Run the console's background services separately, as systemd would, without a web server or supervisor."""
+"""Run the console's background services as systemd would, without a web server or supervisor."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ from tests.cluster.harness import free_base_port, remove_home
 from tests.timeouts import WAIT_TIMEOUT_S
 
 CELERY: Final = ("-m", "celery", "--app", "mqconsole.celery:app")
+UNITS_OF_1_0_0: Final = ("worker", "beat", "watcher", "collector")
 SERVICES: Final = {
+    "services": ("manage.py", "services"),
     "worker": (*CELERY, "worker", "--loglevel", "INFO", "--concurrency", "2"),
     "beat": (
         *CELERY,

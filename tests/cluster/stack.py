@@ -157,7 +157,7 @@ class WebSession:
 
 
 class Stack:
-    """Nodes, web, worker and beat under one supervisor, on free ports."""
+    """The nodes, the web server and the services under one supervisor, on free ports."""
 
     def __init__(self, home: Path, command: Sequence[str] = RUN_COMMAND, **env: str) -> None:
         self.home = home
@@ -184,7 +184,7 @@ class Stack:
         return [node.amqp for node in self.cluster.config.nodes]
 
     def pid(self, service: str) -> int:
-        """Return the current PID of a node, or of web, worker or beat."""
+        """Return the current PID of a node, or of web or services."""
         text = (self.home / "logs" / f"{service}.log").read_text()
         return int(re.findall(r"--- started as pid (\d+)", text)[-1])
 

@@ -89,7 +89,6 @@ def alerting(
         adapters.EMBEDDED,
         lambda options: EmbeddedCluster(three_nodes.config.home),
     )
-    monkeypatch.setattr("monitoring.notifications.outbox.wake_sender", lambda: None)
     # With short durations, rules fire at every election. Flap detection is tested elsewhere.
     monkeypatch.setattr("monitoring.alerts.rules.states.FLAPPING_MIN_FIRINGS", 1_000_000)
     Rule.objects.filter(duration__gt=MAX_DURATION_S).update(duration=MAX_DURATION_S)

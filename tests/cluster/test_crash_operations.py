@@ -177,8 +177,8 @@ def has_removed_selected(stack: Stack, dlq: str, row: dict[str, Any]) -> bool:
 
 
 def kill(stack: Stack, victim: str, queue: str) -> None:
-    """Kill the worker and the web server, or the leader of ``queue``."""
-    for program in ("worker", "web") if victim == "console" else (stack.cluster.leader(queue),):
+    """Kill the services and the web server, or the leader of ``queue``."""
+    for program in ("services", "web") if victim == "console" else (stack.cluster.leader(queue),):
         stack.kill(program)
 
 
@@ -269,7 +269,7 @@ def test_redrive_and_replay(stack: Stack, victim: str) -> None:
 def test_backup_and_restore(stack: Stack, victim: str, backup: str) -> None:
     rng = random.Random(victim)
     prefix = f"{victim}."
-    with stack.paused("worker"):
+    with stack.paused("services"):
         # Rate-limit both before they start, or they would finish before anything is killed.
         backup_id = stack.start_operation("backups/new/")
         stack.set_rate_limit(backup_id, 600_000)

@@ -176,7 +176,7 @@ def test_the_console_follows_a_rotation_without_a_restart(tmp_path: Path, migrat
     stack = RunProcess(home, free_base_port(1), free_port(), MQ_NODES="1")
     try:
         stack.wait_until_up()
-        log = home / "logs" / "worker.log"
+        log = home / "logs" / "services.log"
         until(lambda: " ready." in log.read_text(), "the worker is connected")
         for credential in ("console-password", "secret"):
             manage(home, "cluster", "rotate", credential)

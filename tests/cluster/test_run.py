@@ -83,7 +83,7 @@ def test_run_stop_and_run_again(tmp_path: Path) -> None:
         assert HomeLock.holder(home) is None
         logs = b"".join(path.read_bytes() for path in (home / "logs").iterdir())
         assert password.encode() not in logs
-        for name in ("web", "worker", "beat", "node1", "node2", "node3"):
+        for name in ("web", "services", "node1", "node2", "node3"):
             assert (home / "logs" / f"{name}.log").read_text().rstrip().endswith("--- exited with 0"), name
     finally:
         first.process.kill()

@@ -152,10 +152,10 @@ class Churn:
             call("delete_vhost", {"name": name})
 
     def _send_periodic_tasks(self, name: str) -> None:
-        """Send all periodic tasks at once and in random order, so that each pool process soon runs each task.
+        """Send all periodic tasks at once and in random order, so that the worker soon runs each task.
 
-        On the normal schedule, one process gets most tasks, and some tasks are hourly. The memory of a task's
-        first run in a process would then appear long after the warm-up, and look like a leak.
+        On the normal schedule, some tasks are hourly. The memory of a task's first run would then appear
+        long after the warm-up, and look like a leak.
         """
         with closing(sqlite3.connect(self._stack.home / "console.sqlite3", WAIT_TIMEOUT_S)) as database:
             tasks = [task for (task,) in database.execute("SELECT task FROM django_celery_beat_periodictask")]
@@ -166,10 +166,9 @@ class Churn:
             channel = connection.channel()
             channel.queue_declare(TASK_QUEUE, passive=True)
             for task in tasks:
-                arguments = {"remaining_s": 0} if task == EVALUATION_TASK else {}  # No follow-up evaluations.
                 headers = {"task": task, "id": f"{name}-{task}"}
                 properties = pika.BasicProperties("application/json", "utf-8", headers)
-                channel.basic_publish("", TASK_QUEUE, json.dumps([[], arguments, {}]), properties)
+                channel.basic_publish("", TASK_QUEUE, json.dumps([[], {}, {}]), properties)
 
     def _poll_http_api(self, name: str) -> None:
         port = self._stack.ports[0]

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 import pytest
 from celery import signals
 from celery.utils.dispatch import Signal
-
 from mqconsole.threaded_console import Services
+
 from tests.timeouts import until
 
 

@@ -1,4 +1,4 @@
-"""Start and stop the console's processes: the web server, Celery, the collector and the watcher."""
+"""Start and stop the console's processes: the web server and the services process."""
 
 from __future__ import annotations
 
@@ -9,16 +9,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from brokers.embedded.supervisor.child import Process, ProcessSpec, execute, python_command
+from brokers.embedded.supervisor.child import ProcessSpec, python_command
 from brokers.embedded.supervisor.fork_server import ForkServer
+from brokers.embedded.supervisor.hang_detector import HangDetector
 from brokers.embedded.supervisor.home import Port
 from brokers.embedded.supervisor.sign_in_hint import describe_sign_in
 from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor, last_lines
 from brokers.system.environment import env
 
 WEB_STARTUP_TIMEOUT_S: Final = 60.0
-STOP_ORDER: Final = (("web",), ("watcher",), ("worker", "beat", "collector"))
-"""The console's processes in shutdown order. Those that accept new work stop first."""
+STOP_ORDER: Final = ("web", "services")
+"""The console's processes in shutdown order. The one that accepts new work stops first."""
+SERVICES_GRACE_PERIOD_S: Final = 20.0
+"""The time for running tasks to finish. An operation that takes longer resumes after the next start."""
 MAX_OOM_SCORE_ADJUSTMENT: Final = 1000
 CONTAINER_STOP_TIMEOUT_S: Final = 4.0
 """The console's shutdown timeout in a container. The rest of Docker's 10 s is for the node, which stops last."""
@@ -66,9 +69,9 @@ class ConsoleProcesses:
         }
         argv = python_command("-m", "mqconsole.preloader")
         self._preloader = ForkServer(supervisor, ProcessSpec("preloader", argv, self._variables))
-        self._has_preloader = True
         self._settings: ConsoleSettings | None = None
         self._is_admin_new = False
+        self._hang_detection: asyncio.Future[None] | None = None
 
     async def load(self) -> ConsoleSettings:
         """Import the console and validate its settings, without using the database. Raises StartFailed."""
@@ -81,31 +84,21 @@ class ConsoleProcesses:
         settings = await self.load()
         await self.run_command("migrate", "--no-input", "--verbosity", "0")
         self._is_admin_new = "created" in await self.run_command("ensure_admin")
-        if env.MQ_CONSOLE_MODE == "threads":
-            await self._start_web("mqconsole.threaded_console")
-            # With a single process, the preloader would only retain a second copy of each modified page.
-            self._has_preloader = False
-            await self._preloader.stop()
-        else:
-            await self._start_web("daphne")
-            for spec in (
-                self._spec("worker", "mqconsole.celery_service", "worker", grace_period_s=20.0),
-                self._spec("beat", "mqconsole.celery_service", "beat"),
-                self._spec("collector", "mqconsole", "collect"),
-                self._spec("watcher", "mqconsole", "watch"),
-            ):
-                await self._supervisor.start(spec)
+        await self._start_web()
+        await self._start_services()
         if settings.backup_warning:
             self._supervisor.report(settings.backup_warning)
 
     async def stop(self, timeout_s: float | None = None) -> None:
         """Stop the processes, and kill those that still run after ``timeout_s``. They cannot be started again."""
+        if self._hang_detection is not None:
+            self._hang_detection.cancel()  # A process that is stopping sends no heartbeats.
         if timeout_s is not None:
             for child in self._supervisor.children:
-                if any(child.spec.name in names for names in STOP_ORDER):
+                if child.spec.name in STOP_ORDER:
                     asyncio.get_running_loop().call_later(timeout_s, child.kill)
-        for names in STOP_ORDER:
-            await self._supervisor.stop(*names)
+        for name in STOP_ORDER:
+            await self._supervisor.stop(name)
         await self._preloader.stop()
 
     async def run_command(self, command: str, *args: str) -> str:
@@ -120,21 +113,25 @@ class ConsoleProcesses:
             f"{describe_sign_in(self._home, self._is_admin_new)}"
         )
 
-    def _spec(self, name: str, module: str, *args: str, grace_period_s: float = 15.0) -> ProcessSpec:
-        argv = python_command("-m", module, *args)
-        return ProcessSpec(name, argv, grace_period_s=grace_period_s, spawn=self._spawn)
+    def _spec(self, name: str, module: str, *args: str) -> ProcessSpec:
+        return ProcessSpec(name, python_command("-m", module, *args), spawn=self._preloader.fork)
 
-    def _spawn(self, spec: ProcessSpec) -> Process:
-        if self._has_preloader:
-            return self._preloader.fork(spec)
-        return execute(replace(spec, env=self._variables))
+    async def _start_services(self) -> None:
+        detector = HangDetector()
+        spec = self._spec("services", "mqconsole", "services")
+        child = await self._supervisor.start(
+            replace(spec, env=detector.variables, grace_period_s=SERVICES_GRACE_PERIOD_S)
+        )
+        self._hang_detection = self._supervisor.watch(
+            "watching the services' heartbeats", detector.watch(child, self._supervisor.report)
+        )
 
-    async def _start_web(self, module: str) -> None:
+    async def _start_web(self) -> None:
         host, port = self._web.host, self._web.number
         web = await self._supervisor.start(
             self._spec(
                 "web",
-                module,
+                "daphne",
                 "-b",
                 host,
                 "-p",

@@ -56,7 +56,7 @@ class Options:
 
 
 def run_stack(options: Options, report: Callable[[str], None]) -> None:
-    """Run the broker nodes, the web server and the background workers until a stop signal arrives.
+    """Run the broker nodes, the web server and the services until a stop signal arrives.
 
     Raises ConfigError, HomeError or StartFailed if startup fails, after stopping any started processes.
     """

@@ -26,6 +26,7 @@ from django.utils import timezone
 
 from brokers.framework.db.polling import prepare, recycle_connection
 from brokers.system import clock
+from brokers.system.watchdog import Deadline
 
 MAX_CLOCK_SKEW: Final = timedelta(minutes=1)
 """A lease that ends this much later than expected was taken before the clock was set back. It counts as expired."""
@@ -115,8 +116,9 @@ def run_per_row(
     try:
         while not stop.is_set():
             try:
-                recycle_connection()
-                rows = {row.pk: row for row in queryset.all()} if threads or find_rows() else {}
+                with Deadline(f"listing the rows of {queryset.model.__name__}"):
+                    recycle_connection()
+                    rows = {row.pk: row for row in queryset.all()} if threads or find_rows() else {}
             except DatabaseError as error:
                 logger.warning("the database is unavailable: %s", error)
             else:

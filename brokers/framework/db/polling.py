@@ -2,12 +2,47 @@
 
 from __future__ import annotations
 
+import logging
+import threading
 from collections.abc import Callable
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
-from django.db import close_old_connections, connection
+from django.db import Error, close_old_connections, connection
 from django.db.models import QuerySet
+
+from brokers.system.watchdog import Deadline
+
+logger = logging.getLogger(__name__)
+
+MIN_BACKOFF_S: Final = 1.0
+MAX_BACKOFF_S: Final = 30.0
+
+
+def repeat(stop: threading.Event, name: str, iteration: Callable[[], float]) -> None:
+    """Call ``iteration`` until ``stop`` is set, waiting the seconds that it returns. Back off after errors.
+
+    Each call has the watchdog's default deadline.
+    """
+    backoff_s = MIN_BACKOFF_S
+    try:
+        while True:
+            try:
+                with Deadline(f"the {name} loop"):
+                    recycle_connection()
+                    delay_s = iteration()
+                backoff_s = MIN_BACKOFF_S
+            except Error as error:
+                logger.warning("The %s loop is waiting for the database: %s", name, error)
+                connection.close()
+                delay_s, backoff_s = backoff_s, min(2 * backoff_s, MAX_BACKOFF_S)
+            except Exception:
+                logger.exception("The %s loop failed and will retry", name)
+                delay_s, backoff_s = backoff_s, min(2 * backoff_s, MAX_BACKOFF_S)
+            if stop.wait(delay_s):
+                return
+    finally:
+        connection.close()
 
 
 def recycle_connection() -> None:

@@ -15,6 +15,7 @@ from brokers.framework.live.history import SAMPLE_INTERVAL_S
 from brokers.framework.live.state import Delta, State
 from brokers.system import clock
 from brokers.system.network.change_stream import Follower
+from brokers.system.watchdog import Deadline
 
 logger = logging.getLogger(__name__)
 
@@ -71,9 +72,11 @@ class ClusterWatcher(Follower[ClusterUpdate]):
             sampler.cancel()
 
     async def _sample_periodically(self) -> None:
-        while True:
-            await asyncio.sleep(SAMPLE_INTERVAL_S)
-            self._notify(self.state.sample())
+        with Deadline(f"the thread '{self._name}'") as deadline:
+            while True:
+                await asyncio.sleep(SAMPLE_INTERVAL_S)
+                self._notify(self.state.sample())
+                deadline.renew()
 
     def _notify(self, delta: Delta) -> None:
         for listener in self.listeners:

@@ -1,4 +1,4 @@
-"""``mqconsole run``: run the broker, the web server and the Celery processes in the foreground."""
+"""``mqconsole run``: run the broker, the web server and the console's services in the foreground."""
 
 from __future__ import annotations
 

@@ -432,16 +432,14 @@ _BUILTIN_RULES: Final = (
     ),
     _builtin(
         "checks-silent", "console", "heartbeat_age", scope="checks", threshold=60, keep_firing=5,
-        name=_("Celery not evaluating alert rules"),
-        description=_("Celery is not evaluating alert rules. The watcher evaluates them in the "
-            "meantime."),
-        message=_("Celery has not evaluated alert rules for {value}."),
+        name=_("Alert rules not evaluated"),
+        description=_("The evaluation of alert rules is failing or not running, so no other alert can fire."),
+        message=_("Alert rules have not been evaluated for {value}."),
     ),
     _builtin(
         "watcher-silent", "console", "heartbeat_age", scope="watcher", threshold=60, keep_firing=5,
         name=_("Watcher not running"),
-        description=_("The watcher is not running. If Celery also fails, alert rules will not be "
-            "evaluated."),
+        description=_("The watcher is not running, so no alerts are raised and no notifications are sent."),
         message=_("The watcher has sent no heartbeat for {value}."),
     ),
     _builtin(

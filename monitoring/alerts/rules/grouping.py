@@ -57,7 +57,7 @@ _BACKLOG: Final = (
     "wait",
 )
 _STALL: Final = (*_BACKLOG, "consumers", "deliver_rate", "ack_rate")
-_TASKS: Final = ("beat", "worker", "checks")
+_TASKS: Final = ("beat", "worker")
 """The console's services that use the cluster as their broker."""
 _STANDBY: Final = (
     "standby_recovery_point", "standby_recovery_point_unknown", "standby_exceptions", "standby_promotable",
@@ -98,8 +98,6 @@ _EFFECTS: Final[Mapping[tuple[str, str], _Effects]] = {
     ("cluster", "connections"): _Effects(at_onset=("channels",)),
     ("node", "fsync_ms"): _Effects(at_onset=("fsync_ms", *_REPLICATION[1:])),
     ("cluster", "backups_failed"): _Effects(("backup_overdue",)),
-    ("console", "beat"): _Effects(("checks",)),
-    ("console", "worker"): _Effects(("checks",)),
     ("console", "collector"): _Effects(("absence",)),
     ("queue", "has_leader"): _Effects(same_subject=(*_STALL, *_REPLICATION, "quorum")),
     ("queue", "breaker_open"): _Effects(same_subject=(*_STALL, "flow_repeated", "redeliver_share")),

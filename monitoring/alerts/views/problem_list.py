@@ -140,5 +140,5 @@ def _find_evaluation_problems() -> list[Problem]:
     """Report that alert evaluation has stopped: the absence of alerts then means nothing."""
     if not caches["local"].get_or_set("alert-evaluation-is-overdue", is_overdue, OVERDUE_CACHE_S):
         return []
-    text = _("Alert rules are not being evaluated. Check the worker and the watcher.")
+    text = _("Alert rules are not being evaluated. Check that mqconsole services is running.")
     return [Problem(text, "rules", label=_("Alert rules not evaluated"))]

@@ -1,4 +1,5 @@
-"""The watcher: a service that evaluates alert rules and sends notifications when Celery does not.
+"""The watcher: the service that evaluates alert rules and sends notifications.
 
-docs/decisions/0071-alerts-and-the-watcher.md explains why it is a separate process.
+It runs both Celery tasks in its own threads, because their messages would depend on the cluster that they
+monitor (docs/decisions/0172-one-services-process.md).
 """

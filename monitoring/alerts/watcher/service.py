@@ -1,48 +1,48 @@
-"""Runs rule evaluation, notification delivery and the external heartbeat in separate threads.
+"""The watcher's loops: rule evaluation, notification delivery and the external heartbeat.
 
-A slow mail server or database therefore blocks only one of them.
+Each needs its own thread, so that a slow mail server or cluster blocks only one of them.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Final
 
 from django.conf import settings
-from django.db import Error, connection
 from django.utils import timezone
 
-from brokers.framework.db.polling import prepare, recycle_connection
+from brokers.framework.db.polling import prepare, repeat
 from brokers.system.network import safe_http
 from brokers.system.secret_url import SecretUrl
 from monitoring import heartbeats
 from monitoring.alerts.schedule import check_period_s
-from monitoring.alerts.watcher.fallback import POLL_INTERVAL_S, Watcher
-from monitoring.models import Notification
-from monitoring.notifications import sender
+from monitoring.alerts.watcher.checks import Watcher
+from monitoring.models import Notification, Route
+from monitoring.notifications import outbox
+from monitoring.tasks import deliver_notifications
 
 logger = logging.getLogger(__name__)
 
-OUTBOX_POLL_INTERVAL_S: Final = 0.5
-DELIVERY_GRACE: Final = timedelta(seconds=0.5)
-"""The watcher sends a notification that is this late even while Celery is evaluating rules, because the
-delivery task may be waiting for the node that hangs.
-"""
-MAX_MESSAGES_PER_RUN: Final = 50
-_MIN_BACKOFF_S = 1.0
-_MAX_BACKOFF_S = 30.0
+OUTBOX_POLL_INTERVAL_S: Final = 1.0
+"""The interval for finding retries, and notifications that other processes have created."""
+OUTBOX_SWEEP_INTERVAL_S: Final = 5.0
+"""The interval for finding due escalations, and notifications whose sender has died."""
 HEARTBEAT_INTERVAL_S: Final = 60.0
 """The time between requests to ``MQ_HEARTBEAT_URL``."""
 HEARTBEAT_RETRY_S: Final = 15.0
 """The delay before a failed or skipped heartbeat is retried."""
 MAX_EVALUATION_AGE: Final = timedelta(seconds=30)
 
-_find_waiting = prepare(
-    Notification.objects.filter(state=Notification.State.WAITING).order_by().values("pk")[:1]
+_find_undelivered = prepare(
+    Notification.objects.filter(state__in=(Notification.State.WAITING, Notification.State.SENDING))
+    .order_by()
+    .values("pk")[:1]
 )
+_find_escalations = prepare(Route.objects.filter(after__gt=0).values("pk")[:1])
 
 HttpGet = Callable[[SecretUrl], safe_http.Response]
 
@@ -53,7 +53,7 @@ def http_get(url: SecretUrl) -> safe_http.Response:
 
 
 class DeadMansSwitch:
-    """Requests a URL periodically, but only while Celery or the watcher is evaluating the rules."""
+    """Requests a URL periodically, but only while the rules are being evaluated."""
 
     def __init__(self, url: SecretUrl, send: HttpGet = http_get) -> None:
         self._url = url
@@ -84,67 +84,50 @@ class DeadMansSwitch:
         return HEARTBEAT_RETRY_S if problem else HEARTBEAT_INTERVAL_S
 
 
-def run(stop: threading.Event) -> None:
-    """Run the watcher until ``stop`` is set."""
+class Deliveries:
+    """Runs the delivery task when it can have work. An idle call of ``poll`` costs one prepared query."""
+
+    def __init__(self) -> None:
+        self._next_sweep = 0.0
+
+    def poll(self, now: float) -> None:
+        """Send the due notifications. ``now`` is the monotonic time. Raises ``django.db.Error``."""
+        if now >= self._next_sweep:
+            self._next_sweep = now + OUTBOX_SWEEP_INTERVAL_S
+            has_work = bool(_find_undelivered() or _find_escalations())
+        else:
+            has_work = bool(_find_undelivered()) and _has_due_notifications()
+        if has_work:
+            deliver_notifications.apply(throw=True)
+
+
+def _has_due_notifications() -> bool:
+    return Notification.objects.filter(state=Notification.State.WAITING, due__lte=timezone.now()).exists()
+
+
+def run_checks(stop: threading.Event) -> None:
+    """Evaluate the alert rules until ``stop`` is set."""
     watcher = Watcher(timezone.now())
-    threads = [
-        threading.Thread(target=_run_loop, args=(stop, "deliveries", lambda: _deliver(watcher)), daemon=True)
-    ]
-    if settings.MQ_HEARTBEAT_URL:
-        heartbeat = DeadMansSwitch(settings.MQ_HEARTBEAT_URL)
-        threads.append(
-            threading.Thread(
-                target=_run_loop,
-                args=(stop, "heartbeat", lambda: heartbeat.ping(timezone.now())),
-                daemon=True,
-            )
-        )
-        logger.info("Sending a heartbeat every %g s", HEARTBEAT_INTERVAL_S)
-    for thread in threads:
-        thread.start()
-    _run_loop(stop, "checks", lambda: _poll(watcher))
-    for thread in threads:
-        thread.join(10.0)
+    repeat(stop, "checks", lambda: watcher.poll(timezone.now()))
 
 
-def _poll(watcher: Watcher) -> float:
-    watcher.poll(timezone.now())
-    return POLL_INTERVAL_S
+def run_deliveries(stop: threading.Event) -> None:
+    """Send notifications until ``stop`` is set."""
+    deliveries = Deliveries()
+
+    def deliver() -> float:
+        outbox.wait_for_notifications(OUTBOX_POLL_INTERVAL_S)
+        deliveries.poll(time.monotonic())
+        return 0.0
+
+    repeat(stop, "deliveries", deliver)
 
 
-def _deliver(watcher: Watcher) -> float:
-    if watcher.is_active or _has_overdue_notifications():
-        sender.deliver_due(MAX_MESSAGES_PER_RUN)
-    return OUTBOX_POLL_INTERVAL_S
-
-
-def _has_overdue_notifications() -> bool:
-    """Return True if Celery should have sent a waiting notification by now."""
-    if not _find_waiting():
-        return False
-    due = Notification.objects.filter(
-        state=Notification.State.WAITING, due__lte=timezone.now() - DELIVERY_GRACE
-    )
-    return due.exists()
-
-
-def _run_loop(stop: threading.Event, name: str, iteration: Callable[[], float]) -> None:
-    """Call ``iteration`` repeatedly, waiting the seconds that it returns. Back off after errors."""
-    backoff_s = _MIN_BACKOFF_S
-    try:
-        while True:
-            recycle_connection()
-            try:
-                delay_s = iteration()
-                backoff_s = _MIN_BACKOFF_S
-            except Error as error:
-                logger.warning("The %s loop is waiting for the database: %s", name, error)
-                connection.close()
-                delay_s, backoff_s = backoff_s, min(2 * backoff_s, _MAX_BACKOFF_S)
-            except Exception:
-                logger.exception("The %s loop failed and will retry", name)
-                delay_s, backoff_s = backoff_s, min(2 * backoff_s, _MAX_BACKOFF_S)
-            if stop.wait(delay_s):
-                return
-    finally:
-        connection.close()
+def run_dead_mans_switch(stop: threading.Event) -> None:
+    """Request ``MQ_HEARTBEAT_URL``, if it is set, until ``stop`` is set."""
+    if not settings.MQ_HEARTBEAT_URL:
+        stop.wait()
+        return
+    logger.info("Sending a heartbeat every %g s", HEARTBEAT_INTERVAL_S)
+    switch = DeadMansSwitch(settings.MQ_HEARTBEAT_URL)
+    repeat(stop, "heartbeat", lambda: switch.ping(timezone.now()))

@@ -19,6 +19,7 @@ from brokers.framework.db import leases
 from brokers.framework.db.polling import recycle_connection
 from brokers.framework.live.watcher import ClusterWatcher, statistics_of
 from brokers.models import Cluster
+from brokers.system.watchdog import Deadline
 from monitoring import heartbeats
 from monitoring.flows.problems import STEP_S
 from monitoring.flows.sources import FlowObserver
@@ -45,6 +46,8 @@ MAX_WRITE_TIME_RATIO: Final = 0.2
 DOWNSAMPLE_INTERVAL_S: Final = 30.0
 MAINTENANCE_INTERVAL_S: Final = STEP_S
 """The interval for checking flows, backups, dead letters and leader changes."""
+MAINTENANCE_TIMEOUT_S: Final = 900.0
+"""The watchdog's limit for one round, which may downsample a long backlog or wait for several requests."""
 DEAD_LETTER_REFRESH_S: Final = 60.0
 SERIES_CLEANUP_INTERVAL_S: Final = 3600.0
 
@@ -136,16 +139,20 @@ class Collector:
         """Take a sample at the start of every second."""
         while not self._stopping.wait(1.0 - time.time() % 1.0):
             try:
-                sample = changes.take_sample()
-                if sample is not None:
-                    with self._lock:
-                        self._sampler.tick(int(time.time()), sample)
-                        if sample.connection_error is None:
-                            self._outages.observe(time.time(), sample.nodes)
-                    self._sampled.set()
+                with Deadline(f"sampling cluster {self._cluster}"):
+                    self._sample_once(changes)
             except Exception:
                 logger.exception("Cannot sample cluster %s", self._cluster)
                 self._stopping.set()
+
+    def _sample_once(self, changes: ClusterChanges) -> None:
+        sample = changes.take_sample()
+        if sample is not None:
+            with self._lock:
+                self._sampler.tick(int(time.time()), sample)
+                if sample.connection_error is None:
+                    self._outages.observe(time.time(), sample.nodes)
+            self._sampled.set()
 
     def _write_loop(self, writer: SeriesWriter) -> None:
         last_flush = time.monotonic()
@@ -159,7 +166,8 @@ class Collector:
             flush = is_stopping or now - last_flush >= flush_interval_s
             if flush:
                 last_flush = now
-            self._write_once(writer, flush=flush)
+            with Deadline(f"writing the metrics of cluster {self._cluster}"):
+                self._write_once(writer, flush=flush)
             if flush:
                 flush_interval_s = max(FLUSH_INTERVAL_S, (time.monotonic() - now) / MAX_WRITE_TIME_RATIO)
             if is_stopping:
@@ -198,17 +206,18 @@ class Collector:
         while not self._stopping.is_set():
             started = time.monotonic()
             try:
-                recycle_connection()
-                actions = self._fetch_client_actions(time.time())
-                self._observe_flows(changes, actions)
-                self._sample_other_sources(changes, actions)
-                if time.monotonic() - last_downsample >= DOWNSAMPLE_INTERVAL_S:
-                    last_downsample = time.monotonic()
-                    downsampler.roll_up(time.time())
-                    downsampler.delete_expired(time.time())
-                if time.monotonic() - last_cleanup >= SERIES_CLEANUP_INTERVAL_S:
-                    last_cleanup = time.monotonic()
-                    downsampler.delete_unused_series()
+                with Deadline(f"the maintenance of cluster {self._cluster}", MAINTENANCE_TIMEOUT_S):
+                    recycle_connection()
+                    actions = self._fetch_client_actions(time.time())
+                    self._observe_flows(changes, actions)
+                    self._sample_other_sources(changes, actions)
+                    if time.monotonic() - last_downsample >= DOWNSAMPLE_INTERVAL_S:
+                        last_downsample = time.monotonic()
+                        downsampler.roll_up(time.time())
+                        downsampler.delete_expired(time.time())
+                    if time.monotonic() - last_cleanup >= SERIES_CLEANUP_INTERVAL_S:
+                        last_cleanup = time.monotonic()
+                        downsampler.delete_unused_series()
             except lease.LeaseLost as error:
                 logger.warning("%s", error)
                 self._stopping.set()

@@ -119,7 +119,6 @@ def alerting(
     monkeypatch.setitem(
         adapters.ADAPTER_FACTORIES, adapters.EMBEDDED, lambda options: EmbeddedCluster(cluster.config.home)
     )
-    monkeypatch.setattr("monitoring.notifications.outbox.wake_sender", lambda: None)
     monkeypatch.setattr("monitoring.diagnosis.sources.HISTORY_STEP_S", 1)
     monkeypatch.setattr("monitoring.diagnosis.sources.HISTORY_S", 300)
     monkeypatch.setattr("monitoring.diagnosis.sources.TIMEOUT_S", 30)

@@ -44,7 +44,7 @@ class Clock:
     def evaluate(self, after: float = 5.0) -> evaluation.EvaluationResult:
         """Advance the clock by ``after`` seconds and run one evaluation."""
         self.now += timedelta(seconds=after)
-        return evaluation.run(heartbeats.CHECKS, self.now)
+        return evaluation.run(self.now)
 
 
 @pytest.fixture
@@ -281,8 +281,8 @@ def test_duplicate_or_older_evaluation_is_not_written(clock: Clock, fake: FakeCl
     clock.evaluate()
     before = clock.now
     clock.evaluate()
-    assert not evaluation.run(heartbeats.WATCHER, before).is_written
-    assert not evaluation.run(heartbeats.WATCHER, clock.now).is_written
+    assert not evaluation.run(before).is_written
+    assert not evaluation.run(clock.now).is_written
     assert AlertChange.objects.count() == 1
 
 
@@ -489,7 +489,7 @@ def test_a_health_check_that_hangs_does_not_make_the_cluster_unreachable(
     monkeypatch.setattr(fake, "health", released.wait)
     monkeypatch.setattr(metrics, "wait", lambda futures, timeout_s: wait(futures, 0))
     try:
-        snapshot = metrics.read_snapshots([row], timezone.now(), poll_directly=True)[row.pk]
+        snapshot = metrics.read_snapshots([row], timezone.now())[row.pk]
     finally:
         released.set()
     assert snapshot.is_reachable

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from django.utils import timezone
+from monitoring.alerts.watcher.fallback import Watcher
 
 from brokers.models import Cluster
 from brokers.system.network import safe_http
@@ -16,7 +17,6 @@ from brokers.system.secret_url import SecretUrl
 from monitoring import heartbeats
 from monitoring.alerts import schedule
 from monitoring.alerts.views.rule_preview import backtest_last_day
-from monitoring.alerts.watcher.fallback import Watcher
 from monitoring.alerts.watcher.service import HEARTBEAT_INTERVAL_S, HEARTBEAT_RETRY_S, DeadMansSwitch
 from monitoring.models import Alert, Rule
 from monitoring.tasks import evaluate_rules

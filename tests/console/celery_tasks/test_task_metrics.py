@@ -21,7 +21,6 @@ from brokers.embedded.engine.control.rows import Evidence
 from brokers.features.celery_tasks.outcomes import Outcome, RunState
 from brokers.features.celery_tasks.statistics import MAX_TASK_NAMES, TaskStatistics
 from brokers.models import Cluster, Masking, MaskingRule, RoleLimit
-from monitoring import heartbeats
 from monitoring.alerts import evaluation, metrics
 from monitoring.alerts.rules.defaults import BUILTIN_RULES
 from monitoring.alerts.rules.evaluate import MetricsSnapshot, OpenAlerts, evaluate
@@ -313,7 +312,7 @@ def test_a_rare_broken_task_notifies_once(row: Cluster, monkeypatch: pytest.Monk
         sampler.set_task_metrics(read_task_metrics(row, start + elapsed_s))
         store_problems(row, start + elapsed_s, *observe_tasks(row, tracker, start + elapsed_s))
         sampler.tick(start + elapsed_s, ClusterSample())
-        evaluation.run(heartbeats.CHECKS, datetime.fromtimestamp(start + elapsed_s, UTC))
+        evaluation.run(datetime.fromtimestamp(start + elapsed_s, UTC))
 
     monkeypatch.setattr(metrics, "_read_collected", read_collected)
     for elapsed_s in range(0, 600, 30):

@@ -9,13 +9,13 @@ import pytest
 from celery.beat import event_t
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
+from monitoring.alerts.watcher.fallback import Watcher
 
 from brokers.models import Cluster
 from brokers.system.network import safe_http
 from brokers.system.secret_url import SecretUrl
 from monitoring import heartbeats
 from monitoring.alerts import evaluation, metrics, schedule
-from monitoring.alerts.watcher.fallback import Watcher
 from monitoring.alerts.watcher.service import HEARTBEAT_INTERVAL_S, HEARTBEAT_RETRY_S, DeadMansSwitch
 from monitoring.beat import Scheduler
 from monitoring.models import Alert, Channel, Notification
@@ -32,7 +32,7 @@ CLOCK_ERROR = timedelta(hours=2)
 def now(row: Cluster) -> datetime:
     """Return the correct time, after all services ran with a clock that was two hours fast."""
     now = timezone.now()
-    evaluation.run(heartbeats.CHECKS, now + CLOCK_ERROR)
+    evaluation.run(now + CLOCK_ERROR)
     for name in (heartbeats.EVALUATION_RESUMED, *heartbeats.SERVICES):
         heartbeats.record(name, now + CLOCK_ERROR)
     return now
@@ -40,9 +40,9 @@ def now(row: Cluster) -> datetime:
 
 def test_rule_evaluation_continues(now: datetime, fake: FakeCluster) -> None:
     fake.nodes[3] = node(3, state="down")
-    assert evaluation.run(heartbeats.CHECKS, now).is_written
-    assert not evaluation.run(heartbeats.CHECKS, now).is_written
-    evaluation.run(heartbeats.CHECKS, now + timedelta(seconds=5))
+    assert evaluation.run(now).is_written
+    assert not evaluation.run(now).is_written
+    evaluation.run(now + timedelta(seconds=5))
     assert Alert.objects.get().state == "firing"
 
 
@@ -50,20 +50,20 @@ def test_alert_with_future_timestamps_fires_and_resolves(row: Cluster, fake: Fak
     now = timezone.now()
     up = fake.nodes[3]
     fake.nodes[3] = node(3, state="down")
-    evaluation.run(heartbeats.CHECKS, now + CLOCK_ERROR)
+    evaluation.run(now + CLOCK_ERROR)
     assert Alert.objects.get().state == "pending"
     for seconds in (0, 5):
-        evaluation.run(heartbeats.CHECKS, now + timedelta(seconds=seconds))
+        evaluation.run(now + timedelta(seconds=seconds))
     assert Alert.objects.get().state == "firing"
     fake.nodes[3] = up
     Alert.objects.update(clear_since=now + CLOCK_ERROR)
     for seconds in (10, 40, 70):
-        evaluation.run(heartbeats.CHECKS, now + timedelta(seconds=seconds))
+        evaluation.run(now + timedelta(seconds=seconds))
     assert Alert.objects.get().state == "resolved"
 
 
 def test_heartbeat_age_is_measured_from_the_clock_change(now: datetime) -> None:
-    evaluation.run(heartbeats.CHECKS, now)
+    evaluation.run(now)
     later = (now + timedelta(seconds=40)).timestamp()
     silent = heartbeats.ages(later)
     assert silent[heartbeats.BEAT] == pytest.approx(40)
@@ -86,7 +86,7 @@ def test_dead_mans_switch_ignores_future_heartbeats(now: datetime) -> None:
         SecretUrl("https://hc.example/x"), lambda _url: safe_http.Response(200, {}, b"")
     )
     assert heartbeat.ping(now) == HEARTBEAT_RETRY_S
-    evaluation.run(heartbeats.CHECKS, now)
+    evaluation.run(now)
     assert heartbeat.ping(now) == HEARTBEAT_INTERVAL_S
 
 

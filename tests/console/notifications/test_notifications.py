@@ -466,7 +466,6 @@ def test_notification_delivered_by_another_sender_meanwhile_is_not_resent(
 def test_concurrent_senders_send_each_notification_once(
     hook: Webhook, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outbox, "wake_sender", lambda: None)  # there is no broker for Celery tasks here
     create_webhook_channel(hook)
     outbox.enqueue([fire_alert(f"node{n}") for n in range(8)])
     hook.pause = 0.02

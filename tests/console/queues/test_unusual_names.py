@@ -18,7 +18,6 @@ from brokers.framework.operations.runner import confirm, run
 from brokers.framework.permissions.permission_scope import Scope
 from brokers.models import BackupQueue, Cluster, Event, Operation
 from brokers.text.csv_export import csv_lines
-from monitoring import heartbeats
 from monitoring.alerts import evaluation
 from monitoring.models import Alert, AlertChange, Channel, Notification, Route, Series
 from monitoring.timeseries.collector import events
@@ -48,7 +47,7 @@ def test_nul_is_escaped_in_the_database_and_restored_on_read(
     Route.objects.create(channel=Channel.objects.create(name="all", kind=Channel.Kind.WEBHOOK, settings={}))
     now = timezone.now()
     for seconds in (0, 60):
-        evaluation.run(heartbeats.CHECKS, now + timedelta(seconds=seconds))
+        evaluation.run(now + timedelta(seconds=seconds))
     alert = Alert.objects.get(rule__slug="queue-without-leader")
     assert alert.state == "firing"
     events.record_events(

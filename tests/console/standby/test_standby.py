@@ -279,7 +279,7 @@ def test_standby_refuses_changes_of_replicated_data(
 
 
 def verdicts(row: Cluster, slug: str, firing: tuple[str, ...] = ()) -> list[bool | None]:
-    snapshot = read_snapshots([row], timezone.now(), poll_directly=True)[row.pk]
+    snapshot = read_snapshots([row], timezone.now())[row.pk]
     findings = evaluate(BUILTIN_RULES[slug].rule, snapshot, OpenAlerts(firing), lambda rule, names: {})
     return [finding.is_met for finding in findings]
 

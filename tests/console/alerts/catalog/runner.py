@@ -22,7 +22,6 @@ from brokers.framework.live.state import State
 from brokers.framework.live.watcher import ClusterWatcher
 from brokers.models import Cluster
 from brokers.system.network import safe_http
-from monitoring import heartbeats
 from monitoring.alerts import builtin, diagnoses, evaluation
 from monitoring.flows.problems import STEP_S
 from monitoring.models import Channel, Notification, Route
@@ -154,7 +153,7 @@ def run(
             is_evaluated = at_s >= start_s and at_s % step_s == 0
             collector.step(should_write=is_evaluated or at_s % 300 == 0)
             if is_evaluated:
-                evaluation.run(heartbeats.CHECKS)
+                evaluation.run()
                 if Notification.objects.filter(state=Notification.State.WAITING).exists():
                     sender.deliver_due()
     return received
