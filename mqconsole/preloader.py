@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import sys
 from dataclasses import asdict
 from importlib import import_module
@@ -22,7 +23,7 @@ SHARED_MODULES: Final = (
 
 
 def main() -> None:
-    raise_oom_score()
+    raise_oom_score(os.getpid())
     # Garbage collection would free little, and reusing the freed memory would copy shared pages in each process.
     gc.disable()
 

@@ -1,6 +1,6 @@
 """The services process: the Celery worker, beat, the collector and the watcher as threads (docs/decisions/0172).
 
-The main thread is the watchdog. It ends the process if a service has ended or missed a deadline. It also sends
+A watchdog thread ends the process if a service has ended or missed a deadline. It also sends
 heartbeats to the supervisor or systemd, which replace the process if it exits or hangs as a whole.
 """
 
@@ -14,12 +14,14 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from importlib import import_module
 from typing import Any, Final, NoReturn
 
 from celery import beat, signals
 from celery.worker import state as worker_state
+from django.conf import settings
 
 from brokers.features.backups.archive.runner import follow_archives
 from brokers.features.celery_tasks.follower import follow_task_events
@@ -51,10 +53,10 @@ STOP_TIMEOUTS_S: Final = {"beat": 1.0}
 class ServiceThreads:
     """Runs each service in a thread, and detects failures."""
 
-    def __init__(self, services: Mapping[str, Service], stop: threading.Event) -> None:
-        self._stop = stop
+    def __init__(self, services: Mapping[str, Service]) -> None:
+        self._stop = threading.Event()
         self._threads = [
-            threading.Thread(target=service, args=(stop,), name=name, daemon=True)
+            threading.Thread(target=service, args=(self._stop,), name=name, daemon=True)
             for name, service in services.items()
         ]
 
@@ -62,9 +64,18 @@ class ServiceThreads:
         for thread in self._threads:
             thread.start()
 
-    def join(self) -> None:
+    def stop(self) -> None:
+        """Stop the services, and wait for their running tasks."""
+        self._stop.set()
         for thread in self._threads:
             thread.join(STOP_TIMEOUTS_S.get(thread.name))
+
+    def run_watchdog(self) -> None:
+        """Send heartbeats until ``stop`` is called. After a failure, end the process with status 1."""
+        while not self._stop.wait(WATCHDOG_INTERVAL_S):
+            if failure := self.find_failure(time.monotonic()):
+                _abort(failure)
+            _notify("WATCHDOG=1")
 
     def find_failure(self, now: float) -> str | None:
         """Return the reason why the process must restart at the monotonic time ``now``, if there is one."""
@@ -77,25 +88,33 @@ class ServiceThreads:
 
 
 def run(services: Mapping[str, Service]) -> None:
-    """Run ``services`` until SIGTERM or SIGINT, and wait for the running tasks. Exit with 1 after a failure."""
+    """Run ``services`` until SIGTERM or SIGINT."""
     stop = threading.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, lambda *_: stop.set())
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
     start_trimming()
+    with run_in_background(services):
+        stop.wait()
+
+
+@contextmanager
+def run_in_background(services: Mapping[str, Service]) -> Iterator[None]:
+    """Run ``services`` and their watchdog for the duration of the ``with`` block."""
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
     app.set_default()  # Celery's current application is otherwise set for one thread only.
     # Threads that import the same modules at once can see them half initialized.
     app.loader.import_default_modules()
     app.finalize()
-    threads = ServiceThreads(services, stop)
+    import_module(settings.ROOT_URLCONF)  # Notifications contain links, and must not wait for this import.
+    threads = ServiceThreads(services)
     threads.start()
+    threading.Thread(target=threads.run_watchdog, name="watchdog", daemon=True).start()
     _notify("READY=1")
-    while not stop.wait(WATCHDOG_INTERVAL_S):
-        if failure := threads.find_failure(time.monotonic()):
-            _abort(failure)
-        _notify("WATCHDOG=1")
-    _notify("STOPPING=1")
-    threads.join()
+    try:
+        yield
+    finally:
+        _notify("STOPPING=1")
+        threads.stop()
 
 
 def _notify(state: str) -> None:

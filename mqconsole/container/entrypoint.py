@@ -25,6 +25,8 @@ SERVER_COMMANDS: Final = (["run"], ["demo"], ["cluster", "run"], ["console", "ru
 RESERVED_MEMORY_BYTES: Final = {"processes": 384 << 20, "threads": 256 << 20, "off": 0}
 """The memory of all processes except the node, with some room for requests, by ``MQ_CONSOLE_MODE``."""
 MIN_MEMORY_FOR_CONSOLE_BYTES: Final = 384 << 20
+MIN_MEMORY_FOR_PROCESSES_BYTES: Final = 640 << 20
+"""Room for the node, an operation, and the web and services processes, which share no memory after a restart."""
 INIT_COMMAND: Final = ("/usr/bin/tini", "-e", str(128 + signal.SIGTERM), "--")
 """Forwards signals and reaps orphans as PID 1. SIGTERM kills the supervisor only before it has started anything,
 which counts as a clean stop.
@@ -124,6 +126,8 @@ def _prepare_server(command: list[str]) -> None:
 
 def choose_console_mode(memory_bytes: int) -> str:
     """Return the default of ``MQ_CONSOLE_MODE`` for a memory limit, and warn if that turns the console off."""
+    if memory_bytes >= MIN_MEMORY_FOR_PROCESSES_BYTES:
+        return "processes"
     if memory_bytes >= MIN_MEMORY_FOR_CONSOLE_BYTES:
         return "threads"
     _warn(

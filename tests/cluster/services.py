@@ -23,6 +23,7 @@ CELERY: Final = ("-m", "celery", "--app", "mqconsole.celery:app")
 UNITS_OF_1_0_0: Final = ("worker", "beat", "watcher", "collector")
 SERVICES: Final = {
     "services": ("manage.py", "services"),
+    "second": ("manage.py", "services"),
     "worker": (*CELERY, "worker", "--loglevel", "INFO", "--concurrency", "2"),
     "beat": (
         *CELERY,
@@ -99,9 +100,9 @@ class Services:
             self.manage("shell", "--verbosity", "0", "-c", f"{preamble}{code}\nprint(json.dumps(result))")
         )
 
-    def start(self, name: str) -> None:
-        """Start one of the ``SERVICES``."""
-        argv = [part.format(home=self.home) for part in SERVICES[name]]
+    def start(self, name: str, *arguments: str) -> None:
+        """Start one of the ``SERVICES``, or Python with ``arguments`` in its place."""
+        argv = arguments or [part.format(home=self.home) for part in SERVICES[name]]
         with self.log(name).open("ab") as output:
             self._processes[name] = subprocess.Popen(
                 [sys.executable, *argv],
@@ -119,6 +120,14 @@ class Services:
         process = self._processes.pop(name)
         os.killpg(process.pid, signal.SIGKILL)
         process.wait(WAIT_TIMEOUT_S)
+
+    def terminate(self, name: str) -> None:
+        self._processes[name].terminate()
+
+    def wait_for_exit(self, name: str) -> int:
+        """Wait until a service has exited, and return its exit code."""
+        self.wait_for(lambda: self._processes[name].poll() is not None, f"{name} exits")
+        return self._processes.pop(name).returncode
 
     @contextmanager
     def paused(self, name: str) -> Iterator[None]:

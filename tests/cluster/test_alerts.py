@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.cluster.services import WAIT_TIMEOUT_S, Services
+from tests.cluster.services import UNITS_OF_1_0_0, WAIT_TIMEOUT_S, Services
 from tests.notification_receivers import Mailbox, Webhook
 
 CHECK_PERIOD_S: Final = 2
@@ -90,12 +90,9 @@ def services(
     try:
         services.manage("cluster", "start")
         shutil.copy(migrated, services.home / "console.sqlite3")
-        for name in ("worker", "beat", "watcher", "collector"):
-            services.start(name)
+        services.start("services")
         services.shell(SETUP_SCRIPT, hook=inbox.hook.url)
-        services.wait_for(
-            lambda: check_heartbeats(services), "Celery evaluates the rules", 2 * WAIT_TIMEOUT_S
-        )
+        services.wait_for(lambda: check_heartbeats(services), "the rules are evaluated", 2 * WAIT_TIMEOUT_S)
         yield services
     finally:
         services.close()
@@ -103,7 +100,11 @@ def services(
 
 @pytest.fixture(autouse=True)
 def _alerting_is_idle(services: Services) -> None:
-    """Wait for the heartbeat alerts of the previous test to resolve, and for an empty outbox.
+    wait_until_idle(services)
+
+
+def wait_until_idle(services: Services) -> None:
+    """Wait for the heartbeat alerts to resolve, and for an empty outbox.
 
     A sender that is paused mid-send cannot know the result and sends again.
     """
@@ -142,26 +143,6 @@ def test_node_down_is_notified_and_resolved(services: Services, inbox: Inbox) ->
     assert inbox.wait_for_next("node-down", "resolved", "node3")["alert"]["resolved"]
 
 
-@pytest.mark.slow
-def test_watcher_reports_missing_celery_heartbeats(services: Services, inbox: Inbox) -> None:
-    with services.paused("beat"), services.paused("worker"):
-        inbox.wait_for_all("firing", beat_silent="beat", worker_silent="worker")
-        assert "the watcher is taking over" in services.log("watcher").read_text()
-    inbox.wait_for_all("resolved", beat_silent="beat", worker_silent="worker")
-    services.wait_for(
-        lambda: "Celery is evaluating the alert rules again" in services.log("watcher").read_text(),
-        "Celery resumes evaluating the rules",
-    )
-
-
-@pytest.mark.slow
-def test_celery_reports_missing_watcher_and_collector_heartbeats(services: Services, inbox: Inbox) -> None:
-    with services.paused("watcher"), services.paused("collector"):
-        inbox.wait_for_all("firing", watcher_silent="watcher", collector_silent="collector")
-    inbox.wait_for_all("resolved", watcher_silent="watcher", collector_silent="collector")
-
-
-@pytest.mark.slow
 def test_notification_is_sent_when_whole_cluster_is_stopped(
     services: Services, inbox: Inbox, heartbeat_hook: Webhook
 ) -> None:
@@ -174,6 +155,49 @@ def test_notification_is_sent_when_whole_cluster_is_stopped(
     services.manage("cluster", "start")
     inbox.wait_for_next("cluster-unreachable", "resolved")
     services.wait_for(lambda: not firing_rules(services), "no alert is firing", 2 * WAIT_TIMEOUT_S)
+
+
+@pytest.mark.slow
+def test_a_second_services_process_takes_over(services: Services, inbox: Inbox) -> None:
+    services.start("second")
+    services.wait_for(lambda: " ready." in services.log("second").read_text(), "the second worker is ready")
+    with services.paused("node2"):
+        inbox.wait_for_next("node-down", "firing", "node2")
+    inbox.wait_for_next("node-down", "resolved", "node2")
+    wait_until_idle(services)
+    services.kill("services")
+    with services.paused("node3"):
+        inbox.wait_for_next("node-down", "firing", "node3")
+    inbox.wait_for_next("node-down", "resolved", "node3")
+    wait_until_idle(services)
+    services.kill("second")
+    services.start("services")
+
+
+@pytest.mark.slow
+def test_the_units_of_1_0_0_keep_working(services: Services, inbox: Inbox) -> None:
+    for name in UNITS_OF_1_0_0:
+        services.start(name)
+    services.wait_for(lambda: " ready." in services.log("worker").read_text(), "the worker is ready")
+    wait_until_idle(services)
+    services.kill("services")
+    services.wait_for(lambda: "acquired the lease" in services.log("beat").read_text(), "beat takes over")
+    services.wait_for(
+        lambda: "Collecting" in services.log("collector").read_text(), "the collector takes over"
+    )
+    wait_until_idle(services)
+    with services.paused("beat"), services.paused("worker"):
+        inbox.wait_for_all("firing", beat_silent="beat", worker_silent="worker")
+    inbox.wait_for_all("resolved", beat_silent="beat", worker_silent="worker")
+    wait_until_idle(services)
+    with services.paused("collector"):
+        inbox.wait_for_next("collector-silent", "firing", "collector")
+    inbox.wait_for_next("collector-silent", "resolved", "collector")
+    wait_until_idle(services)
+    services.kill("watcher")  # The collector's unit is enough.
+    with services.paused("node3"):
+        inbox.wait_for_next("node-down", "firing", "node3")
+    inbox.wait_for_next("node-down", "resolved", "node3")
 
 
 def test_each_notification_was_sent_once(services: Services, inbox: Inbox) -> None:

@@ -137,6 +137,17 @@ def test_the_console_recovers_and_runs_alerts_and_backups_in_one_process(
     assert re.findall(r"(\w+) restarted", broker.logs()) == ["web"]
 
 
+def test_hung_services_are_replaced(podman: Podman, image: str) -> None:
+    broker = podman.start("broker", image, options=["--memory=640m"])
+    broker.wait_for_log(WORKER_READY)
+    (services,) = (path for path in processes(broker) if (path / "comm").read_text() == "services\n")
+    os.kill(int(services.name), signal.SIGSTOP)
+    broker.wait_for_log("services has sent no heartbeat")
+    broker.wait_for_log(WORKER_READY, count=2)
+    assert broker.stop() == 0
+    assert re.findall(r"(\w+) restarted", broker.logs()) == ["services"]
+
+
 def test_the_pruned_libraries_work(podman: Podman, image: str) -> None:
     script = (
         "import aiohttp._http_parser, fastavro._read, msgpack._cmsgpack, s3fs, yaml._yaml, zstandard;"

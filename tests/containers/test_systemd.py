@@ -21,6 +21,7 @@ pytestmark = pytest.mark.slow
 
 HOSTS: Final = ("mq1", "mq2", "mq3")
 UNIT: Final = "mqconsole-cluster"
+FORMER_UNITS: Final = "mqconsole-worker mqconsole-beat mqconsole-collector mqconsole-watcher"
 AS_SERVICE: Final = "set -a; . /etc/mqconsole/env; runuser -u mqconsole -- mqconsole"
 
 
@@ -111,6 +112,21 @@ def test_node_only_machines(podman: Podman, image: str) -> None:
     traffic.finish()
 
 
+def assert_services_are_replaced(machine: Container) -> None:
+    (replace_units,) = documented_steps("Replace the units of 1.0.0")
+    show_pid = "systemctl show --value --property=MainPID mqconsole-services"
+    for command in (
+        f"systemctl restart {FORMER_UNITS}",
+        replace_units,
+        "systemctl kill --signal=STOP mqconsole-services",
+    ):
+        pid = shell(machine, show_pid).strip()
+        shell(machine, command)
+        is_replaced = f'test "$({show_pid})" != {pid}; systemctl is-active mqconsole-services'
+        until(partial(succeeds, machine, is_replaced), f"the services restart after: {command}")
+    assert "Watchdog timeout" in shell(machine, "journalctl -u mqconsole-services")
+
+
 def test_console_machine(podman: Podman) -> None:
     create_user, create_database, create_env, copy_nginx, start, list_backups = documented_steps(
         "Install on Debian 12 with systemd"
@@ -151,10 +167,12 @@ def test_console_machine(podman: Podman) -> None:
     until(partial(succeeds, machine, is_ready), "the console is ready again")
 
     shipped = {path.stem.rstrip("@") for path in (SOURCE_ROOT / "deploy" / "systemd").glob("*.service")}
+    shell(machine, f"systemctl enable --now {FORMER_UNITS}")
     units = json.loads(shell(machine, "systemctl list-units --all --output=json 'mqconsole-*'"))
     assert {re.split("[@.]", unit["unit"])[0] for unit in units} == shipped
     assert {unit["active"] for unit in units} == {"active"}
     assert set(shell(machine, "systemctl show --value --property=NRestarts 'mqconsole-*'").split()) == {"0"}
     assert not shell(machine, "systemd-analyze verify --man=no /etc/systemd/system/mqconsole-*.service 2>&1")
+    assert_services_are_replaced(machine)
     shell(machine, "systemctl stop 'mqconsole-*'")
     assert not shell(machine, "systemctl list-units --failed --no-legend")

@@ -177,6 +177,8 @@ def test_rabbitmq_server_is_translated(command: str, expected: str, is_detached:
 
 
 def test_a_small_memory_limit_turns_the_console_off(capsys: pytest.CaptureFixture[str]) -> None:
+    assert choose_console_mode(640 * MIB) == "processes"
+    assert choose_console_mode(639 * MIB) == "threads"
     assert choose_console_mode(384 * MIB) == "threads"
     assert not capsys.readouterr().err
     assert choose_console_mode(383 * MIB) == "off"

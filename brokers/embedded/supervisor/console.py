@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from brokers.embedded.supervisor.child import ProcessSpec, python_command
+from brokers.embedded.supervisor.child import Child, Process, ProcessSpec, execute, python_command
 from brokers.embedded.supervisor.fork_server import ForkServer
 from brokers.embedded.supervisor.hang_detector import HangDetector
 from brokers.embedded.supervisor.home import Port
@@ -42,10 +42,10 @@ def web_address() -> Port:
     return Port(env.MQ_HTTP_HOST, env.MQ_HTTP_PORT, "the console", "MQ_HTTP_PORT")
 
 
-def raise_oom_score() -> None:
-    """Make the kernel kill this process and its future children before a node when memory runs out."""
+def raise_oom_score(pid: int) -> None:
+    """Make the kernel kill a process and its future children before a node when memory runs out."""
     try:
-        Path("/proc/self/oom_score_adj").write_text(str(MAX_OOM_SCORE_ADJUSTMENT), encoding="ascii")
+        Path(f"/proc/{pid}/oom_score_adj").write_text(str(MAX_OOM_SCORE_ADJUSTMENT), encoding="ascii")
     except OSError as error:
         print(
             f"warning: a node may be killed before the console if memory runs out: {error}", file=sys.stderr
@@ -69,6 +69,7 @@ class ConsoleProcesses:
         }
         argv = python_command("-m", "mqconsole.preloader")
         self._preloader = ForkServer(supervisor, ProcessSpec("preloader", argv, self._variables))
+        self._has_preloader = True
         self._settings: ConsoleSettings | None = None
         self._is_admin_new = False
         self._hang_detection: asyncio.Future[None] | None = None
@@ -84,8 +85,16 @@ class ConsoleProcesses:
         settings = await self.load()
         await self.run_command("migrate", "--no-input", "--verbosity", "0")
         self._is_admin_new = "created" in await self.run_command("ensure_admin")
-        await self._start_web()
-        await self._start_services()
+        if env.MQ_CONSOLE_MODE == "threads":
+            web = await self._start_services(self._web_spec("mqconsole.single_process"))
+            await self._wait_for_web(web)
+        else:
+            web = await self._supervisor.start(self._web_spec("daphne"))
+            await self._wait_for_web(web)
+            await self._start_services(self._spec("services", "mqconsole", "services"))
+        # From now on, the preloader would only retain another copy of each modified page.
+        self._has_preloader = False
+        await self._preloader.stop()
         if settings.backup_warning:
             self._supervisor.report(settings.backup_warning)
 
@@ -114,36 +123,42 @@ class ConsoleProcesses:
         )
 
     def _spec(self, name: str, module: str, *args: str) -> ProcessSpec:
-        return ProcessSpec(name, python_command("-m", module, *args), spawn=self._preloader.fork)
+        return ProcessSpec(name, python_command("-m", module, *args), spawn=self._spawn)
 
-    async def _start_services(self) -> None:
+    def _web_spec(self, module: str) -> ProcessSpec:
+        return self._spec(
+            "web",
+            module,
+            f"--bind={self._web.host}",
+            f"--port={self._web.number}",
+            "--verbosity=0",
+            # After a restart, all open pages reconnect at once, and some wait longer than 5 s.
+            "--websocket_connect_timeout=60",
+            "mqconsole.asgi:application",
+        )
+
+    def _spawn(self, spec: ProcessSpec) -> Process:
+        if self._has_preloader:
+            return self._preloader.fork(spec)
+        process = execute(replace(spec, env={**self._variables, **spec.env}))
+        raise_oom_score(process.pid)
+        return process
+
+    async def _start_services(self, spec: ProcessSpec) -> Child:
+        """Start the process that runs the services, and replace it whenever it hangs."""
         detector = HangDetector()
-        spec = self._spec("services", "mqconsole", "services")
         child = await self._supervisor.start(
             replace(spec, env=detector.variables, grace_period_s=SERVICES_GRACE_PERIOD_S)
         )
         self._hang_detection = self._supervisor.watch(
-            "watching the services' heartbeats", detector.watch(child, self._supervisor.report)
+            f"watching the heartbeats of {spec.name}", detector.watch(child, self._supervisor.report)
         )
+        self._hang_detection.add_done_callback(lambda _: detector.close())
+        return child
 
-    async def _start_web(self) -> None:
-        host, port = self._web.host, self._web.number
-        web = await self._supervisor.start(
-            self._spec(
-                "web",
-                "daphne",
-                "-b",
-                host,
-                "-p",
-                str(port),
-                "-v",
-                "0",
-                # After a restart, all open pages reconnect at once, and some wait longer than 5 s.
-                "--websocket_connect_timeout",
-                "60",
-                "mqconsole.asgi:application",
-            )
-        )
+    async def _wait_for_web(self, web: Child) -> None:
+        host = self._web.host
+        port = self._web.number
         loop = asyncio.get_running_loop()
         deadline = loop.time() + WEB_STARTUP_TIMEOUT_S
         while not await _responds_to_http(host, port):

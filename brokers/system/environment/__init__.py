@@ -132,8 +132,7 @@ class Broker(Section):
     """Bytes that other processes need. A [container](containers.md#limit-the-memory) with the console sets it.
     Lowers the default watermark to 70% of the remaining memory, but not below 0.25."""
     MQ_CONSOLE_MODE = Variable(choice("processes", "threads", "off"), "processes")
-    """`off` makes `mqconsole run` start no console. A container chooses [by its memory](containers.md#limit-the-memory).
-    `threads` is a deprecated name for `processes`."""
+    """Console layout for `mqconsole run`. A container chooses [by its memory](containers.md#limit-the-memory)."""
     MQ_CONTAINER = Variable(types.ValueType("yes", lambda text: text == "yes"), False, is_internal=True)
     """Set by the image, to apply [its defaults](containers.md#configure-the-broker)"""
     MQ_TOTAL_MEMORY = Variable(types.byte_count(1), None, "the machine's or container's memory")

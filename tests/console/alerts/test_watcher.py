@@ -1,24 +1,29 @@
-"""The watcher: taking over rule evaluation from Celery, handing it back, and the dead man's switch."""
+"""The watcher: its schedule, taking over from another watcher, deliveries, and the dead man's switch."""
 
 from __future__ import annotations
 
-import time
 from datetime import datetime, timedelta
-from types import SimpleNamespace
-from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.utils import timezone
-from monitoring.alerts.watcher.fallback import Watcher
 
 from brokers.models import Cluster
 from brokers.system.network import safe_http
 from brokers.system.secret_url import SecretUrl
 from monitoring import heartbeats
-from monitoring.alerts import schedule
+from monitoring.alerts import metrics, schedule
 from monitoring.alerts.views.rule_preview import backtest_last_day
-from monitoring.alerts.watcher.service import HEARTBEAT_INTERVAL_S, HEARTBEAT_RETRY_S, DeadMansSwitch
-from monitoring.models import Alert, Rule
+from monitoring.alerts.watcher.checks import Watcher
+from monitoring.alerts.watcher.service import (
+    HEARTBEAT_INTERVAL_S,
+    HEARTBEAT_RETRY_S,
+    OUTBOX_SWEEP_INTERVAL_S,
+    DeadMansSwitch,
+    Deliveries,
+)
+from monitoring.models import Alert, Channel, Notification, Route, Rule
+from monitoring.notifications import sender
 from monitoring.tasks import evaluate_rules
 from tests.console.fakes.cluster import FakeCluster, node, queue
 from tests.console.series_factories import NODES, ManualCollector
@@ -28,10 +33,8 @@ PERIOD_S = 5.0
 
 @pytest.fixture
 def start(row: Cluster) -> datetime:
-    """Return the time of Celery's last evaluation, which is also when the watcher starts."""
-    now = timezone.now()
-    heartbeats.record(heartbeats.CHECKS, now)
-    return now
+    """Return the time at which the watcher starts."""
+    return timezone.now()
 
 
 def later(start: datetime, seconds: float) -> datetime:
@@ -51,46 +54,72 @@ def evaluation_times(watcher: Watcher, start: datetime, until: float) -> list[fl
     return offsets
 
 
-def test_watcher_stays_idle_while_celery_evaluates(start: datetime) -> None:
+def test_rules_are_evaluated_once_per_period(start: datetime, fake: FakeCluster) -> None:
+    assert evaluation_times(Watcher(start), start, 20) == [6, 11, 16]
+
+
+def test_the_wait_ends_exactly_when_an_evaluation_is_due(start: datetime) -> None:
+    assert Watcher(start).poll(later(start, 5.9)) == pytest.approx(0.1)
+
+
+def test_watcher_stays_idle_while_another_one_evaluates(start: datetime) -> None:
     watcher = Watcher(start)
     for step in range(8):
         heartbeats.record(heartbeats.CHECKS, later(start, PERIOD_S * step))
         watcher.poll(later(start, PERIOD_S * step + 4.9))
-        assert not watcher.is_active
     assert heartbeats.last_time(heartbeats.EVALUATION) is None
     assert heartbeats.last_time(heartbeats.WATCHER) == later(start, PERIOD_S * 7 + 4.9)
 
 
 def test_watcher_takes_over_within_two_periods_and_hands_back(start: datetime, fake: FakeCluster) -> None:
+    heartbeats.record(heartbeats.CHECKS, start)
     watcher = Watcher(start)
-    assert evaluation_times(watcher, start, 20) == [6.5, 11.5, 16.5]
-    assert watcher.is_active
+    assert evaluation_times(watcher, start, 20) == [6.25, 11.25, 16.25]
     heartbeats.record(heartbeats.CHECKS, later(start, 20))
-    watcher.poll(later(start, 20.5))
-    assert not watcher.is_active
+    assert evaluation_times(watcher, later(start, 20), 7) == [6.25]
 
 
-@pytest.mark.slow
-def test_watcher_reports_disabled_checks(start: datetime, fake: FakeCluster) -> None:
-    """A user can disable the periodic task in the admin, while beat and the worker keep running."""
+def test_failing_evaluations_are_reported(
+    start: datetime, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     watcher = Watcher(start)
+    watcher.poll(later(start, 10))
+    with monkeypatch.context() as patched:
+        patched.setattr(metrics, "read_snapshots", Mock(side_effect=RuntimeError("a bug")))
+        for second in range(20, 200, 10):
+            with pytest.raises(RuntimeError, match="a bug"):
+                watcher.poll(later(start, second))
+    assert heartbeats.ages(later(start, 200).timestamp())[heartbeats.CHECKS] > 60
+    watcher.poll(later(start, 200))
+    assert list(Alert.objects.values_list("rule__slug", "state")) == [("checks-silent", "firing")]
 
-    def run(seconds: range) -> list[tuple[str, str]]:
-        for second in seconds:
-            for service in (heartbeats.BEAT, heartbeats.WORKER):
-                heartbeats.record(service, later(start, second))
-            watcher.poll(later(start, second))
-        return list(Alert.objects.values_list("rule__slug", "state"))
 
-    assert run(range(5, 90, 5)) == [("checks-silent", "firing")]
-    heartbeats.record(heartbeats.CHECKS, later(start, 90))
-    assert run(range(90, 120, 5)) == [("checks-silent", "resolved")]
+def test_a_follow_up_message_of_1_0_0_is_accepted(row: Cluster, fake: FakeCluster) -> None:
+    evaluate_rules.apply(kwargs={"remaining_s": 3.0}, throw=True)
+    assert heartbeats.last_time(heartbeats.CHECKS) is not None
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("work", ["notification", "escalation"])
+def test_the_delivery_task_runs_only_with_work(work: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "deliver_due", deliver := Mock())
+    deliveries = Deliveries()
+    channel = Channel.objects.create(name="hook", kind="webhook")
+    deliveries.poll(0)
+    deliver.assert_not_called()
+    if work == "notification":
+        Notification.objects.create(channel=channel, payload={})
+        deliveries.poll(0)
+    else:
+        Route.objects.create(channel=channel, after=60)
+        deliveries.poll(OUTBOX_SWEEP_INTERVAL_S)
+    deliver.assert_called_once()
 
 
 def test_pending_alert_fires_when_due(start: datetime, fake: FakeCluster) -> None:
     fake.nodes[3] = node(3, state="down")
     watcher = Watcher(start)
-    assert evaluation_times(watcher, start, 9)[:2] == [6.5, 7.5]
+    assert evaluation_times(watcher, start, 9)[:2] == [6, 7]
     assert Alert.objects.get(rule__slug="node-down").state == "firing"
 
 
@@ -105,48 +134,6 @@ def test_node_failure_triggers_an_immediate_evaluation(row: Cluster, start: date
     collector.write(second + 1)
     assert evaluation_times(watcher, later(start, 1), 4) == [0.25, 1.25]
     assert Alert.objects.get(rule__slug="node-down").state == "firing"
-    assert not watcher.is_active
-
-
-def test_celery_evaluates_again_when_an_alert_is_due(
-    row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    pauses: list[float] = []
-    now = timezone.now()
-
-    def sleep(seconds: float) -> None:
-        nonlocal now
-        pauses.append(seconds)
-        now += timedelta(seconds=seconds)
-
-    # Patch only this module's reference, because other threads also call time.sleep().
-    monkeypatch.setattr("monitoring.tasks.time", SimpleNamespace(sleep=sleep, monotonic=time.monotonic))
-    monkeypatch.setattr("monitoring.alerts.evaluation.timezone.now", lambda: now)
-    Rule.objects.filter(slug="node-down").update(duration=1)
-    fake.nodes[3] = node(3, state="down")
-    evaluate_rules()
-    assert pauses == [1.0]
-    assert Alert.objects.get(rule__slug="node-down").state == "firing"
-
-
-def test_worker_schedules_a_task_instead_of_a_long_sleep(
-    row: Cluster, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    now = timezone.now()
-    scheduled: list[dict[str, Any]] = []
-    monkeypatch.setattr("monitoring.alerts.evaluation.timezone.now", lambda: now)
-    monkeypatch.setattr(evaluate_rules, "apply_async", lambda **options: scheduled.append(options))
-    monkeypatch.setattr("monitoring.tasks.schedule.check_period_s", lambda: 100.0)
-    Rule.objects.filter(slug="node-down").update(duration=60)
-    fake.nodes[3] = node(3, state="down")
-    evaluate_rules()
-    [follow_up] = scheduled
-    assert follow_up["countdown"] == 60
-    assert 20 < follow_up["kwargs"]["remaining_s"] <= 30
-    now += timedelta(seconds=60)
-    evaluate_rules(**follow_up["kwargs"])
-    assert Alert.objects.get().state == "firing"
-    assert len(scheduled) == 1
 
 
 def test_evaluation_period_follows_the_periodic_task(row: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""Celery beat sends its frequent tasks only when they can have work."""
+"""Celery beat sends only the tasks that need a worker."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ import pytest
 
 from monitoring import tasks
 from monitoring.beat import Scheduler
-from monitoring.models import Channel, Notification, Route
 from mqconsole.celery import app
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize("work", ["notification", "escalation"])
-def test_the_delivery_task_is_sent_only_with_work(work: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("task", "is_sent"),
+    [
+        (tasks.delete_expired_records.name, True),
+        (tasks.evaluate_rules.name, False),
+        (tasks.deliver_notifications.name, False),
+        ("brokers.tasks.resume_operations", False),
+    ],
+)
+def test_tasks_of_the_watcher_and_tasks_without_work_are_not_sent(
+    task: str, is_sent: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Scheduler, "apply_async", send := Mock())
     monkeypatch.setattr(Scheduler, "sync", Mock())
-    scheduler = Scheduler(app, lazy=True)
-    entry = Mock(task=tasks.deliver_notifications.name)
-    channel = Channel.objects.create(name="hook", kind="webhook")
-    scheduler.apply_entry(entry)
-    send.assert_not_called()
-    if work == "notification":
-        Notification.objects.create(channel=channel, payload={})
-    else:
-        Route.objects.create(channel=channel, after=60)
-    scheduler.apply_entry(entry)
-    send.assert_called_once()
+    Scheduler(app, lazy=True).apply_entry(Mock(task=task))
+    assert send.called == is_sent

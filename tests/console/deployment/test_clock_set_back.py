@@ -9,13 +9,13 @@ import pytest
 from celery.beat import event_t
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
-from monitoring.alerts.watcher.fallback import Watcher
 
 from brokers.models import Cluster
 from brokers.system.network import safe_http
 from brokers.system.secret_url import SecretUrl
 from monitoring import heartbeats
 from monitoring.alerts import evaluation, metrics, schedule
+from monitoring.alerts.watcher.checks import Watcher
 from monitoring.alerts.watcher.service import HEARTBEAT_INTERVAL_S, HEARTBEAT_RETRY_S, DeadMansSwitch
 from monitoring.beat import Scheduler
 from monitoring.models import Alert, Channel, Notification
@@ -70,14 +70,12 @@ def test_heartbeat_age_is_measured_from_the_clock_change(now: datetime) -> None:
     assert silent[heartbeats.CHECKS] == pytest.approx(40)
 
 
-def test_watcher_takes_over_evaluation(now: datetime, fake: FakeCluster) -> None:
+def test_watcher_keeps_evaluating(now: datetime, fake: FakeCluster) -> None:
     watcher = Watcher(now + CLOCK_ERROR)
     watcher.poll(now + CLOCK_ERROR)
     watcher.poll(now)
     assert heartbeats.last_time(heartbeats.WATCHER) == now
-    assert not watcher.is_active
     watcher.poll(now + timedelta(seconds=7))
-    assert watcher.is_active
     assert heartbeats.last_time(heartbeats.EVALUATION) == now + timedelta(seconds=7)
 
 

@@ -93,8 +93,6 @@ def test_home_cluster_outage_explains_missing_task_heartbeats() -> None:
 
 def test_missing_heartbeat_explains_dependent_alerts() -> None:
     beat = member("console", "heartbeat_age", "beat")
-    checks = member("console", "heartbeat_age", "checks")
-    assert find_causes([checks, beat], NOW) == {checks.key: beat.key}
     collector = member("console", "heartbeat_age", "collector")
     absent = member("queue", "publish_rate", "q", rule_kind="absence")
     assert find_causes([collector, absent, beat], NOW) == {absent.key: collector.key}

@@ -1,0 +1,91 @@
+"""The services process with real nodes: its failures, its shutdown and its replacement."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.services import Services
+from tests.cluster.stack import Stack
+from tests.timeouts import WAIT_TIMEOUT_S
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def services(tmp_path_factory: pytest.TempPathFactory, migrated: Path) -> Iterator[Services]:
+    with closing(Services(tmp_path_factory.mktemp("services") / "home", MQ_NODES="1")) as services:
+        services.manage("cluster", "start")
+        shutil.copy(migrated, services.home / "console.sqlite3")
+        yield services
+
+
+def start_with_fault(services: Services, fault: str) -> Path:
+    log = services.log("services")
+    log.unlink(missing_ok=True)
+    services.start("services", "-m", "tests.cluster.faulty_services", fault)
+    return log
+
+
+def test_a_crashed_worker_restarts_and_finishes_its_task_at_shutdown(services: Services) -> None:
+    log = start_with_fault(services, "crashed worker")
+    services.wait_for(lambda: "the task has started" in log.read_text(), "the task starts")
+    assert "an injected fault" in log.read_text()
+    services.terminate("services")
+    assert services.wait_for_exit("services") == 0
+    assert "the task has finished" in log.read_text()
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        ("beat", "Celery beat exceeded its time limit"),
+        ("checks", "the checks loop exceeded its time limit"),
+        ("collector", "writing the metrics of cluster Local cluster exceeded its time limit"),
+        ("worker", "the Celery worker's loop exceeded its time limit"),
+        ("task", "the task brokers.tasks.fail_abandoned_operations exceeded its time limit of 300 s"),
+        ("crashed collector", "the thread 'collector' has ended"),
+    ],
+)
+def test_a_failed_thread_ends_the_process(services: Services, fault: str, reason: str) -> None:
+    log = start_with_fault(services, fault)
+    assert services.wait_for_exit("services") == 1
+    assert f"Exiting for a restart, because {reason}" in log.read_text()
+    assert "most recent call first" in log.read_text()
+
+
+def test_the_services_stop_cleanly_while_the_broker_is_down(services: Services) -> None:
+    services.manage("cluster", "stop")
+    log = services.log("services")
+    log.unlink(missing_ok=True)
+    services.start("services")
+    services.wait_for(lambda: "Cannot connect" in log.read_text(), "the worker tries to connect")
+    services.terminate("services")
+    assert services.wait_for_exit("services") == 0
+
+
+@pytest.mark.parametrize(("mode", "name"), [("processes", "services"), ("threads", "web")])
+def test_a_hung_process_is_replaced_and_runs_operations(
+    tmp_path: Path, migrated: Path, mode: str, name: str
+) -> None:
+    home = tmp_path / "home"
+    home.mkdir()
+    shutil.copy(migrated, home / "console.sqlite3")
+    with closing(Stack(home, MQ_NODES="1", MQ_CONSOLE_MODE=mode)) as stack:
+
+        def has_sent_heartbeats() -> bool:
+            return bool(stack.rows("select 1 from monitoring_heartbeat where name = 'checks'"))
+
+        stack.cluster.wait_for(has_sent_heartbeats, "the rules are evaluated", WAIT_TIMEOUT_S)
+        pid = stack.pid(name)
+        os.kill(pid, signal.SIGSTOP)
+        stack.wait_for_restart(name, pid)
+        assert f"{name} has sent no heartbeat for 20 s; killing it" in stack.run.output_path.read_text()
+        assert Path(f"/proc/{stack.pid(name)}/oom_score_adj").read_text() == "1000\n"
+        assert stack.wait_until_finished(stack.start_operation("backups/new/"))["state"] == "done"
