@@ -13,13 +13,19 @@ from brokers.embedded.supervisor import fork_server
 from brokers.embedded.supervisor.console import ConsoleSettings, raise_oom_score
 
 SHARED_MODULES: Final = (
+    "autobahn.twisted.websocket",
     "celery.concurrency.thread",
     "celery.worker.consumer",
+    "channels.auth",
     "mqconsole.cli",
     "mqconsole.services",
     "mqconsole.urls",
+    "twisted.internet.asyncioreactor",
+    "twisted.web.http",
 )
-"""Modules that several processes use. Daphne is not among them: importing it creates an event loop."""
+"""An import after the fork modifies shared pages, which are then copied. So this includes modules that only one
+process uses, but not Daphne itself: importing it creates an event loop.
+"""
 
 
 def main() -> None:
@@ -38,6 +44,7 @@ def main() -> None:
     from django.apps import apps
     from django.conf import settings
     from django.db import connection, connections
+    from django.urls import reverse
 
     from brokers.features.backups import console_database
     from mqconsole.celery import app
@@ -46,8 +53,11 @@ def main() -> None:
     for name in SHARED_MODULES:
         import_module(name)
     app.loader.import_default_modules()
+    # Fill the caches that each process would otherwise build for itself.
+    app.finalize()
+    reverse("home")
     for model in apps.get_models():
-        model._meta.get_fields()  # Fills caches that each process would otherwise build for itself.
+        model._meta.get_fields()
     details = ConsoleSettings(
         database=str(settings.DATABASES["default"]["NAME"]),
         tasks_queue=settings.CELERY_TASK_DEFAULT_QUEUE,

@@ -17,7 +17,7 @@ STUCK_FUNCTIONS: Final = {
     "beat": "monitoring.beat.Scheduler._renew_or_acquire_lease",
     "checks": "monitoring.alerts.watcher.checks.Watcher._has_lost_nodes",
     "collector": "monitoring.timeseries.collector.writer.SeriesWriter.write",
-    "worker": "celery.worker.request.Request.execute_using_pool",
+    "worker": "celery.concurrency.thread.TaskPool.on_apply",
     "task": "brokers.framework.operations.runner.fail_abandoned",
 }
 

@@ -13,7 +13,6 @@ from brokers.embedded.engine.control.protocol import ACCESS_REFUSED, ControlErro
 from brokers.embedded.http_api.errors import ApiError, not_authorized, not_found
 from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.messages import HttpRequest, Request, Response, User
-from brokers.embedded.http_api.resources import ROUTES
 from brokers.embedded.http_api.routing import Route, find_routes, split_path
 from brokers.system.environment import env
 
@@ -44,6 +43,9 @@ class Call:
 
 def resolve(http: HttpRequest) -> Call | Response:
     """Route an API request to a ``Call``, or answer it at once if that needs no node. Raises ``ApiError`` 404."""
+    # With pydantic, the resources take 6 MiB, and many installations never use this API.
+    from brokers.embedded.http_api.resources import ROUTES
+
     by_method = find_routes(ROUTES, split_path(http.path)[1:])
     if not by_method:
         raise not_found()

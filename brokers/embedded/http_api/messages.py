@@ -7,15 +7,16 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
-
-from pydantic import BaseModel, ValidationError
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.http_api.errors import bad_request, missing_resource, not_found
 from brokers.embedded.http_api.gateway import Gateway
 
-Model = TypeVar("Model", bound=BaseModel)
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
+Model = TypeVar("Model", bound="BaseModel")
 
 MAX_ITEM_BYTES: Final = 512 << 10
 """The size limit of a body that describes one resource. A node decodes and replicates it in one step."""
@@ -104,6 +105,8 @@ class Request:
 
     def parse(self, model: type[Model], *, is_size_limited: bool = True) -> Model:
         """Validate the body. Booleans and numbers may be strings, as rabbitmqadmin v1 sends them."""
+        from pydantic import ValidationError  # Loaded with the resources, on the first request.
+
         if is_size_limited and len(self.http.body) > MAX_ITEM_BYTES:
             raise bad_request(f"The body has {len(self.http.body)} bytes; use at most {MAX_ITEM_BYTES}")
         try:
