@@ -10,8 +10,7 @@ from typing import Final
 from django.conf import settings
 from django.http import HttpRequest
 
-from brokers.embedded.http_api.console.headers import OTHER_PROXY_HEADERS
-from brokers.embedded.http_api.console.signature import SIGNATURE_HEADER, is_signed
+from brokers.embedded.http_api.console.signature import OTHER_PROXY_HEADERS, SIGNATURE_HEADER, is_signed
 from brokers.embedded.supervisor.attach import is_attached
 
 Network = V4 | IPv6Network

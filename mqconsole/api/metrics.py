@@ -15,7 +15,7 @@ from django.utils.decorators import method_decorator
 from django.views import View
 from django.views.decorators.gzip import gzip_page
 
-from brokers.embedded.http_api.console.headers import OTHER_PROXY_HEADERS
+from brokers.embedded.http_api.console.signature import OTHER_PROXY_HEADERS
 from brokers.embedded.http_api.prometheus.exposition import Exposition
 from brokers.framework.permissions.authorization import VIEW
 from brokers.models import Cluster

@@ -72,6 +72,9 @@ def test_run_stop_and_run_again(tmp_path: Path) -> None:
             channel.queue_declare("kept", durable=True)
             channel.basic_publish("", "kept", b"still here")
 
+        children = subprocess.check_output(["ps", "-o", "pid=", "--ppid", str(first.process.pid)]).split()
+        assert len(children) == 6, "three nodes, the HTTP API, the web server and the services"
+
         concurrent = RunProcess(home, amqp, http)
         assert concurrent.process.wait(WAIT_TIMEOUT_S) == 1
         assert f"in use by process {first.process.pid} (mqconsole run)" in concurrent.output_path.read_text()

@@ -13,6 +13,7 @@ import pytest
 
 from tests.cluster.services import Services
 from tests.cluster.stack import Stack
+from tests.cluster.test_crash_operations import fill
 from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
@@ -31,6 +32,18 @@ def start_with_fault(services: Services, fault: str) -> Path:
     log.unlink(missing_ok=True)
     services.start("services", "-m", "tests.cluster.faulty_services", fault)
     return log
+
+
+def start_stack(folder: Path, migrated: Path, **env: str) -> Stack:
+    home = folder / "home"
+    home.mkdir()
+    shutil.copy(migrated, home / "console.sqlite3")
+    return Stack(home, **env)
+
+
+def wait_for_change(stack: Stack, query: str) -> None:
+    before = stack.rows(query)
+    stack.cluster.wait_for(lambda: stack.rows(query) != before, f"a new result of: {query}")
 
 
 def test_a_crashed_worker_restarts_and_finishes_its_task_at_shutdown(services: Services) -> None:
@@ -74,10 +87,7 @@ def test_the_services_stop_cleanly_while_the_broker_is_down(services: Services) 
 def test_a_hung_process_is_replaced_and_runs_operations(
     tmp_path: Path, migrated: Path, mode: str, name: str
 ) -> None:
-    home = tmp_path / "home"
-    home.mkdir()
-    shutil.copy(migrated, home / "console.sqlite3")
-    with closing(Stack(home, MQ_NODES="1", MQ_CONSOLE_MODE=mode)) as stack:
+    with closing(start_stack(tmp_path, migrated, MQ_NODES="1", MQ_CONSOLE_MODE=mode)) as stack:
 
         def has_sent_heartbeats() -> bool:
             return bool(stack.rows("select 1 from monitoring_heartbeat where name = 'checks'"))
@@ -89,3 +99,24 @@ def test_a_hung_process_is_replaced_and_runs_operations(
         assert f"{name} has sent no heartbeat for 20 s; killing it" in stack.run.output_path.read_text()
         assert Path(f"/proc/{stack.pid(name)}/oom_score_adj").read_text() == "1000\n"
         assert stack.wait_until_finished(stack.start_operation("backups/new/"))["state"] == "done"
+
+
+def test_pages_checks_and_metrics_do_not_wait_for_backups(tmp_path: Path, migrated: Path) -> None:
+    with closing(start_stack(tmp_path, migrated, MQ_CHECK_PERIOD="1")) as stack:
+        fill(stack, "orders", body=bytes(1000))
+        with stack.paused("services"):  # This also shows that no page waits for that process.
+            backup = stack.start_operation("backups/new/")
+            stack.set_rate_limit(backup, 1000)
+        stack.cluster.wait_for(lambda: stack.operation(backup)["lease"], "the backup starts")
+        assert f".{stack.pid('services'):x}." in stack.operation(backup)["lease"]
+
+        for query in (
+            "select at from monitoring_heartbeat where name = 'checks'",
+            "select at from monitoring_latestvalues where kind = 'cluster'",
+        ):
+            wait_for_change(stack, query)
+            wait_for_change(stack, query)
+        assert "orders" in stack.session.get("/clusters/local/queues/")
+        assert stack.operation(backup)["state"] == "running"
+        stack.set_rate_limit(backup, None)
+        assert stack.wait_until_finished(backup)["state"] == "done"

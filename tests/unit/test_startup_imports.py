@@ -14,7 +14,7 @@ from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 
-CONSOLE_PACKAGES = {"celery", "django", "kombu", "monitoring", "ninja"}
+CONSOLE_PACKAGES = {"celery", "django", "kombu", "monitoring", "ninja", "pydantic"}
 SLOW_MODULES = {
     "allauth",
     "brokers.adapters.rabbitmq.cluster",

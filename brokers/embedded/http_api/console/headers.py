@@ -13,8 +13,6 @@ from brokers.embedded.http_api.errors import bad_request
 
 RawHeaders = list[tuple[bytes, bytes]]
 
-OTHER_PROXY_HEADERS: Final = ("x-forwarded-host", "x-real-ip", "forwarded", "via")
-"""Headers that reveal a proxy in front of the management port, which itself adds none of them."""
 RELAY_HEADER: Final = b"x-mqconsole-relayed"
 """Marks a request from one management port to that of the console's machine."""
 

@@ -23,6 +23,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from brokers.embedded.http_api.console import headers, pages, signature
+from brokers.embedded.http_api.console.signature import OTHER_PROXY_HEADERS
 from brokers.embedded.http_api.console.upstream import REMOTE_CONSOLE_FILE, ConsoleAddress, Upstream
 from brokers.embedded.http_api.errors import ApiError, bad_request, not_found
 
@@ -151,7 +152,7 @@ class ConsoleProxy:
 def _is_local(scope: Scope) -> bool:
     """Return whether the client is on this machine, and is not recognizable as a proxy for others."""
     received = Headers(scope=scope)
-    is_forwarded = any(name in received for name in ("x-forwarded-for", *headers.OTHER_PROXY_HEADERS))
+    is_forwarded = any(name in received for name in ("x-forwarded-for", *OTHER_PROXY_HEADERS))
     return ip_address(scope["client"][0]).is_loopback and not is_forwarded
 
 
