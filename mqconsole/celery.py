@@ -34,7 +34,7 @@ for _name in (
     os.environ.pop(f"CELERY_{_name}", None)
 
 
-class TimeLimitedTask(Task):  # type: ignore[type-arg]  # Only the type stubs are generic.
+class TimeLimitedTask(Task):
     """A task whose time limit the watchdog enforces, because Celery's thread pool does not."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:

@@ -15,7 +15,6 @@ from typing import Final, Self
 
 STALL_TIMEOUT_S: Final = 60.0
 """The default time limit for one iteration of a loop. It exceeds the timeouts of the database and the clusters."""
-NOTIFY_SOCKET_VARIABLE: Final = "NOTIFY_SOCKET"
 
 _deadlines: Final[dict[int, Deadline]] = {}
 """The innermost deadline of each thread, by thread ID."""
@@ -66,7 +65,7 @@ def notify(state: str) -> None:
 
     See sd_notify(3) for the protocol.
     """
-    address = os.environ.get(NOTIFY_SOCKET_VARIABLE)
+    address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
     if address.startswith("@"):

@@ -52,7 +52,7 @@ def work_slowly() -> None:
 def main(fault: str) -> None:
     django.setup()
 
-    from celery.worker import loops
+    from celery.worker.consumer import Consumer
 
     from mqconsole import services
     from mqconsole.celery import app
@@ -62,7 +62,7 @@ def main(fault: str) -> None:
             "monitoring.timeseries.collector.runner.run", side_effect=RuntimeError("an injected fault")
         ).start()
     elif fault == "crashed worker":
-        patch.object(loops, "_enable_amqheartbeats", fail_once(loops._enable_amqheartbeats)).start()
+        patch.object(Consumer, "create_task_handler", fail_once(Consumer.create_task_handler)).start()
         patch(STUCK_FUNCTIONS["task"], work_slowly).start()
     else:
         patch(STUCK_FUNCTIONS[fault], hang).start()

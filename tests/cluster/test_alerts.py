@@ -6,9 +6,11 @@ The latency from fault to notification is printed in check periods (``pytest -s`
 from __future__ import annotations
 
 import shutil
+import sqlite3
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
@@ -114,6 +116,11 @@ def wait_until_idle(services: Services) -> None:
     )
     waiting = "select 1 from monitoring_notification where state in ('waiting', 'sending')"
     services.wait_for(lambda: not services.rows(waiting), "all notifications are recorded as sent")
+    # An alert that fires again within minutes counts as flapping, and does not resolve for a long time.
+    with closing(sqlite3.connect(services.home / "console.sqlite3", WAIT_TIMEOUT_S)) as database, database:
+        database.execute(
+            "update monitoring_alert set fired = datetime(fired, '-1 hour') where resolved is not null"
+        )
 
 
 def check_heartbeats(services: Services) -> list[dict[str, Any]]:

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.slow
 
 RELEASE_FORMAT: Final = find_previous_release().cluster_format
 OVERRIDES: Final = ("compose.protocols.yaml", "compose.standby.yaml")
-ACK_AFTER_DISCONNECT: Final = re.compile(r".* worker \| .* Couldn't ack \d+, reason:\w*Connection")
+ACK_AFTER_DISCONNECT: Final = re.compile(r".* (worker|services) \| .* Couldn't ack \d+, reason:\w*Connection")
 """Celery logs this, with a traceback, if its node stops while a task runs. The task is then redelivered."""
 
 

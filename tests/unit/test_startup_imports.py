@@ -14,7 +14,7 @@ from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 
-CONSOLE_PACKAGES = {"celery", "django", "kombu", "monitoring", "ninja", "pydantic"}
+CONSOLE_PACKAGES = {"celery", "django", "kombu", "monitoring", "ninja"}
 SLOW_MODULES = {
     "allauth",
     "brokers.adapters.rabbitmq.cluster",
@@ -54,6 +54,7 @@ def test_the_console_is_not_imported(tmp_path: Path, arguments: str) -> None:
     packages = set(re.findall(r"^import time:.*\| +(\w+)", result.stderr, re.MULTILINE))
     assert "brokers" in packages
     assert packages & CONSOLE_PACKAGES == set()
+    assert "pydantic" not in packages  # The HTTP API loads it with its first request.
 
 
 def test_a_promotion_does_not_wait_for_the_console(tmp_path: Path) -> None:

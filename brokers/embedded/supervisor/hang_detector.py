@@ -10,7 +10,6 @@ from collections.abc import Callable
 from typing import Final
 
 from brokers.embedded.supervisor.child import Child
-from brokers.system.watchdog import NOTIFY_SOCKET_VARIABLE
 
 HANG_TIMEOUT_S: Final = 20.0
 """The same as ``WatchdogSec`` in deploy/systemd/mqconsole-services.service."""
@@ -26,11 +25,11 @@ class HangDetector:
     def __init__(self) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._socket.bind("")  # The kernel chooses an abstract address, which needs no file; see unix(7).
-        self.variables = {NOTIFY_SOCKET_VARIABLE: f"@{self._socket.getsockname()[1:].decode()}"}
+        self.variables = {"NOTIFY_SOCKET": f"@{self._socket.getsockname()[1:].decode()}"}
 
     async def watch(self, child: Child, report: Callable[[str], None]) -> None:
         """Kill each process of ``child`` that hangs, until canceled. The child then restarts as after a crash."""
-        watched_pid = None
+        watched_pid = child.pid
         # Polls are counted instead of time, so that a pause of the whole machine or container kills nothing.
         silent_s = 0.0
         timeout_s = STARTUP_TIMEOUT_S

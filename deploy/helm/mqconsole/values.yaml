@@ -160,7 +160,7 @@ console:
   resources:
     requests:
       cpu: 250m
-      memory: 768Mi
+      memory: 512Mi
     limits:
       memory: 1536Mi
   service:

@@ -103,7 +103,7 @@ class Watcher:
         return any(count < previous.get(cluster, 0.0) for cluster, count in running.items())
 
     def _evaluate(self, now: datetime) -> None:
-        next_due_s = evaluate_rules.apply(kwargs={"now": now}, throw=True).result
+        next_due_s = evaluate_rules.apply(kwargs={"now": now}, throw=True).get(disable_sync_subtasks=False)
         self._last_evaluation = now
         self._is_standby = False
         self._extra_evaluation = None
