@@ -31,6 +31,8 @@ def ensure_periodic_task(using: str = "default") -> None:
         name=PERIODIC_TASK_NAME,
         task=EVALUATION_TASK,
         interval=interval_schedule,
+        # Beat of 1.0.0 sends this task, and one that has been queued for a whole period is superseded by the next.
+        expire_seconds=settings.MQ_CHECK_PERIOD,
         description="Evaluates the alert rules. Its interval is the check period.",
     )
 
