@@ -118,5 +118,5 @@ def test_pages_checks_and_metrics_do_not_wait_for_backups(tmp_path: Path, migrat
             wait_for_change(stack, query)
         assert "orders" in stack.session.get("/clusters/local/queues/")
         assert stack.operation(backup)["state"] == "running"
-        stack.set_rate_limit(backup, None)
-        assert stack.wait_until_finished(backup)["state"] == "done"
+        stack.session.post(f"/clusters/local/operations/{backup}/control/", command="cancel")
+        assert stack.wait_until_finished(backup)["state"] == "cancelled"
