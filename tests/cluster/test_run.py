@@ -72,8 +72,9 @@ def test_run_stop_and_run_again(tmp_path: Path) -> None:
             channel.queue_declare("kept", durable=True)
             channel.basic_publish("", "kept", b"still here")
 
-        children = subprocess.check_output(["ps", "-o", "pid=", "--ppid", str(first.process.pid)]).split()
-        assert len(children) == 6, "three nodes, the HTTP API, the web server and the services"
+        events = (home / "logs" / "supervisor.log").read_text()
+        running = set(re.findall(r"(\S+) started \(pid", events)) - set(re.findall(r"(\S+) stopped", events))
+        assert running == {"node1", "node2", "node3", "http-api", "web", "services"}
 
         concurrent = RunProcess(home, amqp, http)
         assert concurrent.process.wait(WAIT_TIMEOUT_S) == 1
