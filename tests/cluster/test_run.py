@@ -72,6 +72,10 @@ def test_run_stop_and_run_again(tmp_path: Path) -> None:
             channel.queue_declare("kept", durable=True)
             channel.basic_publish("", "kept", b"still here")
 
+        events = (home / "logs" / "supervisor.log").read_text()
+        running = set(re.findall(r"(\S+) started \(pid", events)) - set(re.findall(r"(\S+) stopped", events))
+        assert running == {"node1", "node2", "node3", "http-api", "web", "services"}
+
         concurrent = RunProcess(home, amqp, http)
         assert concurrent.process.wait(WAIT_TIMEOUT_S) == 1
         assert f"in use by process {first.process.pid} (mqconsole run)" in concurrent.output_path.read_text()
@@ -83,7 +87,7 @@ def test_run_stop_and_run_again(tmp_path: Path) -> None:
         assert HomeLock.holder(home) is None
         logs = b"".join(path.read_bytes() for path in (home / "logs").iterdir())
         assert password.encode() not in logs
-        for name in ("web", "worker", "beat", "node1", "node2", "node3"):
+        for name in ("web", "services", "node1", "node2", "node3"):
             assert (home / "logs" / f"{name}.log").read_text().rstrip().endswith("--- exited with 0"), name
     finally:
         first.process.kill()
