@@ -34,7 +34,7 @@ from brokers.embedded.engine.control.protocol import ControlError, auth_failed
 from brokers.embedded.engine.core.pacing import next_multiple
 from brokers.embedded.engine.core.peer_stream import Content, Inbox, Outbox
 from brokers.embedded.engine.credentials import Keyring
-from brokers.embedded.engine.node.clocks import SteadyClock
+from brokers.embedded.engine.node.clocks import SteadyClock, monotonic_s
 from brokers.embedded.engine.node.cluster.relay import Relay, Route, Tunnel
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.embedded.engine.storage.sync_marker import ZERO_POSITION, Position, SyncMarker
@@ -360,7 +360,7 @@ class Peers:
         """Nodes redial immediately, so a repeated reason is logged only once."""
         self._next_heartbeat_at = 0.0
         self._expected_time = inf
-        """The loop time of the last tick, had this process never been paused since ``start``."""
+        """The ``monotonic_s`` of the last tick, had this process never been paused since ``start``."""
         self.has_silent_peer = False
         """True if a peer has missed a heartbeat, so that its silence must be measured precisely."""
         self._is_degraded = asyncio.Event()
@@ -442,8 +442,7 @@ class Peers:
         This node's record of the peer's log stays unchanged until the peer's first heartbeat, which shows that
         the peer has checked it.
         """
-        paused_s = asyncio.get_running_loop().time() - self._expected_time
-        self._clock.on_peer_time(*hello.time, paused_s=paused_s)
+        self._clock.on_peer_time(*hello.time, paused_s=monotonic_s() - self._expected_time)
         boot, segment, size = hello.logs.get(str(self._me.id), (self._boot, *ZERO_POSITION))
         self._on_peer_record(hello.id, boot, (segment, size))
 
@@ -538,7 +537,7 @@ class Peers:
         accept_tunnel: port.Acceptor | None = None,
     ) -> None:
         """Listen on the cluster port for peers and control clients, and keep dialing every node with a lower ID."""
-        self._expected_time = asyncio.get_running_loop().time()
+        self._expected_time = monotonic_s()
         self.set_members(others)
         acceptors: dict[str, port.Acceptor] = {
             auth.PEER: partial(PeerConnection, self, None),
