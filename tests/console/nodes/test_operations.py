@@ -448,7 +448,10 @@ def test_pages_show_an_upgrade_and_ask_for_the_version(operator: Client, fake: F
     fake.put(
         *(node(number, amqp=f"10.0.0.{number}:5672", version=f"0.{number // 2}") for number in (1, 2, 3))
     )
-    assert "Machines run different versions" in operator.get(nodes).content.decode()
+    until(
+        lambda: "Machines run different versions" in operator.get(nodes).content.decode(),
+        "the live state has the new versions",
+    )
     assert "The plan appears here as you fill in the form" in operator.get(url).content.decode()
     preview = operator.post(url, {"dry_run": "1", "version": "0.1"}).content.decode()
     assert "The machines will be upgraded in this order: 10.0.0.1." in preview

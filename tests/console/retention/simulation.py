@@ -23,6 +23,7 @@ from brokers.features.retention.operations import save_retention
 from brokers.framework.operations import runner
 from brokers.models import BackupSchedule, Cluster
 from monitoring.alerts import actions
+from monitoring.alerts.schedule import DELIVERY_TASK
 from monitoring.beat import Entry
 from monitoring.models import Alert, Rule
 from monitoring.timeseries.collector import downsampling, events
@@ -167,6 +168,7 @@ class ConsoleSimulation:
             if now - self._last_runs.get(entry.name, self._start) >= entry.schedule.run_every:
                 self._last_runs[entry.name] = now
                 self._send_task(entry.task, entry.args, entry.kwargs)
+        self._send_task(DELIVERY_TASK)  # The watcher runs this task, and beat does not know it.
         while self._task_queue:
             name, args, kwargs = self._task_queue.popleft()
             app.tasks[name].run(*args, **kwargs)

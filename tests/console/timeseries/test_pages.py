@@ -142,7 +142,7 @@ def test_explore_reads_its_selection_from_the_url(
 def test_explore_reports_no_matches_and_missing_data(row: Cluster, viewer: Client, fake: FakeCluster) -> None:
     text = viewer.get(url_for("explore"), {"kind": "queue", "add": "nothing"}).content.decode()
     assert "No metrics found for nothing" in text
-    assert "mqconsole collect" in text
+    assert "mqconsole services" in text
     assert viewer.get(url_for("explore"), {"kind": "<script>", "compare": "<script>"}).status_code == 200
 
 
