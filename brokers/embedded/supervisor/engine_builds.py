@@ -38,6 +38,7 @@ SOURCE_PATTERNS: Final = (
 SHARED_LIBRARY: Final = f"brokers/embedded/engine/native__mypyc{EXTENSION_SUFFIXES[0]}"
 CHECKSUMS_FILE: Final = "checksums.json"
 LOAD_TIMEOUT_S: Final = 10.0
+_READ_BYTES: Final = 65_536
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,14 +113,23 @@ def node_build() -> str:
 
 def write_checksums(build: Path) -> None:
     files = (path for path in build.rglob("*") if path.is_file())
-    checksums = {str(path.relative_to(build)): zlib.crc32(path.read_bytes()) for path in files}
+    checksums = {str(path.relative_to(build)): _compute_checksum(path) for path in files}
     (build / CHECKSUMS_FILE).write_text(json.dumps(checksums), encoding="utf-8")
+
+
+def _compute_checksum(path: Path) -> int:
+    # After it has freed a buffer of the library's size, glibc would retain that much in the supervisor's heap.
+    checksum = 0
+    with path.open("rb") as file:
+        while chunk := file.read(_READ_BYTES):
+            checksum = zlib.crc32(chunk, checksum)
+    return checksum
 
 
 def _is_intact(build: Path) -> bool:
     try:
         checksums: dict[str, int] = json.loads((build / CHECKSUMS_FILE).read_bytes())
-        return all(zlib.crc32((build / name).read_bytes()) == crc for name, crc in checksums.items())
+        return all(_compute_checksum(build / name) == crc for name, crc in checksums.items())
     except (OSError, ValueError):
         return False
 

@@ -9,6 +9,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -103,6 +104,23 @@ def test_edit_during_a_build_does_not_reach_it(builds: EngineBuilds, monkeypatch
     assert directory.name == key
     assert (directory / CONSTANTS).read_text() == "LIMIT = 1"
     assert builds.select() is None
+
+
+def test_selection_does_not_read_a_large_file_at_once(builds: EngineBuilds) -> None:
+    size_bytes = 8 << 20
+    directory = build(builds)
+    (directory / "large").write_bytes(bytes(size_bytes))
+    (directory / "checksums.json").unlink()
+    write_checksums(directory)
+
+    tracemalloc.start()
+    try:
+        assert builds.select() == directory
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak_bytes < size_bytes / 2
 
 
 def test_concurrent_builds_compile_once(builds: EngineBuilds, monkeypatch: pytest.MonkeyPatch) -> None:
