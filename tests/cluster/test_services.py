@@ -100,6 +100,9 @@ def test_a_hung_process_is_replaced_and_runs_operations(
         assert Path(f"/proc/{stack.pid(name)}/oom_score_adj").read_text() == "1000\n"
         assert stack.wait_until_finished(stack.start_operation("backups/new/"))["state"] == "done"
 
+        stack.run.interrupt()
+        assert "Cannot send STOPPING" not in (stack.home / "logs" / f"{name}.log").read_text()
+
 
 def test_pages_checks_and_metrics_do_not_wait_for_backups(tmp_path: Path, migrated: Path) -> None:
     with closing(start_stack(tmp_path, migrated, MQ_CHECK_PERIOD="1")) as stack:

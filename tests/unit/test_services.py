@@ -100,6 +100,7 @@ def test_the_supervisor_replaces_a_process_whose_heartbeats_stop(
     assert "killed by SIGKILL" in killed
     assert "services restarted" in restarted
     assert hung_again == hung
+    assert "has sent no heartbeat" in (tmp_path / "services.log").read_text()
 
 
 def test_systemd_and_the_supervisor_have_the_same_timeouts() -> None:

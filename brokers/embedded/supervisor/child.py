@@ -184,6 +184,10 @@ class Child:
         if self._process is not None:
             self._kill_group(self._process)
 
+    def log_event(self, text: str) -> None:
+        """Write a line of the supervisor to the process's own log."""
+        self.log.write_line(f"{SUPERVISOR_PREFIX}{text}")
+
     async def _supervise(self, process: Process) -> None:
         loop = asyncio.get_running_loop()
         backoff = INITIAL_BACKOFF_S
@@ -217,7 +221,7 @@ class Child:
 
     def _spawn(self) -> Process:
         self._process = self.spec.spawn(self.spec)
-        self._log_event(f"started as pid {self._process.pid}")
+        self.log_event(f"started as pid {self._process.pid}")
         return self._process
 
     async def _capture_until_exit(self, process: Process) -> int:
@@ -225,7 +229,7 @@ class Child:
         observer = self.spec.observer
         try:
             if observer is not None:
-                await observer.on_start(self._log_event)
+                await observer.on_start(self.log_event)
             await _wait_for_exit(process, pump)
             # Grandchildren may hold the pipe open, so kill them to end the output. This must precede wait():
             # until the process is reaped, its PID cannot be reused by another group.
@@ -237,13 +241,10 @@ class Child:
             # After a failure or a cancellation, the process must not run on without supervision.
             self._kill_group(process)
             process.wait()
-        self._log_event(describe_exit(code))
+        self.log_event(describe_exit(code))
         if observer is not None:
-            await observer.on_exit(code, self._log_event)
+            await observer.on_exit(code, self.log_event)
         return code
-
-    def _log_event(self, text: str) -> None:
-        self.log.write_line(f"{SUPERVISOR_PREFIX}{text}")
 
     async def _pump(self, process: Process) -> None:
         reader = asyncio.StreamReader()

@@ -72,6 +72,7 @@ class ConsoleProcesses:
         self._has_preloader = True
         self._settings: ConsoleSettings | None = None
         self._is_admin_new = False
+        self._hang_detector: HangDetector | None = None
         self._hang_detection: asyncio.Future[None] | None = None
 
     async def load(self) -> ConsoleSettings:
@@ -108,6 +109,8 @@ class ConsoleProcesses:
                     asyncio.get_running_loop().call_later(timeout_s, child.kill)
         for name in STOP_ORDER:
             await self._supervisor.stop(name)
+        if self._hang_detector is not None:
+            self._hang_detector.close()  # Only now, because the services announce their stop on its socket.
         await self._preloader.stop()
 
     async def run_command(self, command: str, *args: str) -> str:
@@ -147,13 +150,13 @@ class ConsoleProcesses:
     async def _start_services(self, spec: ProcessSpec) -> Child:
         """Start the process that runs the services, and replace it whenever it hangs."""
         detector = HangDetector()
+        self._hang_detector = detector
         child = await self._supervisor.start(
             replace(spec, env=detector.variables, grace_period_s=SERVICES_GRACE_PERIOD_S)
         )
         self._hang_detection = self._supervisor.watch(
             f"watching the heartbeats of {spec.name}", detector.watch(child, self._supervisor.report)
         )
-        self._hang_detection.add_done_callback(lambda _: detector.close())
         return child
 
     async def _wait_for_web(self, web: Child) -> None:

@@ -45,7 +45,9 @@ class HangDetector:
                 silent_s = 0.0
                 timeout_s = HANG_TIMEOUT_S
             elif watched_pid is not None and silent_s >= timeout_s:
-                report(f"{child.spec.name} has sent no heartbeat for {silent_s:g} s; killing it")
+                reason = f"has sent no heartbeat for {silent_s:g} s; killing it"
+                report(f"{child.spec.name} {reason}")
+                child.log_event(reason)  # Otherwise, its log would look as if the OOM killer had ended it.
                 os.killpg(watched_pid, signal.SIGKILL)
                 silent_s = 0.0
 
