@@ -29,6 +29,7 @@ class ReplicaSummary(Struct):
     node: str
     role: str
     lag: int | None
+    """In log entries. As on the console's pages, it is 0 if the replica was up to date within the last second."""
 
     def format(self) -> str:
         return f"{self.node} {self.role}" + (f" (lag {self.lag})" if self.lag else "")
@@ -48,7 +49,9 @@ class QueueSummary(Struct, omit_defaults=True):
             vhost=queue.vhost,
             name=queue.name,
             leader=queue.leader,
-            replicas=[ReplicaSummary(replica.node, replica.role, replica.lag) for replica in queue.replicas],
+            replicas=[
+                ReplicaSummary(replica.node, replica.role, replica.behind) for replica in queue.replicas
+            ],
             messages=queue.messages,
             waiting_for=queue.waiting_for,
         )
