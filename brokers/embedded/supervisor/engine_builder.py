@@ -45,6 +45,7 @@ MIN_FREE_MEMORY_BYTES: Final = 1 << 30
 """The memory that a background build needs, and that each further compiler process gets."""
 
 _MODULE: Final = "brokers.embedded.supervisor.engine_builder"
+_LOG_NAME: Final = "compile.log"
 _INTERPRETED: Final = "the engine stays interpreted"
 _BUILD_NAME: Final = re.compile(r"[0-9a-f]+(\.failed\.log)?")
 _IMPORT_CHECK: Final = (
@@ -126,7 +127,7 @@ class _Compilation:
         self._builds = builds
         self._sources = sources
         self._staging = builds.directory / "staging"
-        self._log = builds.directory / "compile.log"
+        self._log = builds.directory / _LOG_NAME
 
     def run(self) -> Path:
         target = self._builds.directory / self._sources.key
@@ -261,8 +262,15 @@ def main() -> None:
     if parser.parse_args().background:
         print(_run_in_background(EngineBuilds()))
         return
+    builds = EngineBuilds()
+    print(
+        "Compiling the engine, unless it is current. This takes a few minutes.\n"
+        f"The log is {builds.directory / _LOG_NAME}.\n"
+        "If mqconsole is compiling at idle priority, this waits for it. To avoid that, stop mqconsole.",
+        file=sys.stderr,
+    )
     try:
-        print(build(EngineBuilds()))
+        print(build(builds))
     except (BuildFailed, OSError) as error:
         sys.exit(f"error: {error}")
 
