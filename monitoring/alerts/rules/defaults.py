@@ -419,15 +419,13 @@ _BUILTIN_RULES: Final = (
     _builtin(
         "beat-silent", "console", "heartbeat_age", scope="beat", threshold=30, severity="critical",
         keep_firing=5, name=_("Celery beat not running"),
-        description=_("Celery beat is not running, so periodic tasks do not start. The watcher evaluates "
-            "alert rules in the meantime."),
+        description=_("Celery beat is not running, so periodic tasks do not start."),
         message=_("Celery beat has sent no heartbeat for {value}."),
     ),
     _builtin(
         "worker-silent", "console", "heartbeat_age", scope="worker", threshold=30, severity="critical",
         keep_firing=5, name=_("Celery worker not running"),
-        description=_("No Celery worker is connected, so operations and backups are delayed. The watcher "
-            "evaluates alert rules in the meantime."),
+        description=_("No Celery worker is connected, so operations and backups are delayed."),
         message=_("No Celery worker has sent a heartbeat for {value}."),
     ),
     _builtin(
