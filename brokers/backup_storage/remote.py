@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from brokers.system.environment import env
+from brokers.system.watchdog import without_deadline
 
 SCHEMES: Final = ("s3://", "s3a://")
 MULTIPART_CHUNK_BYTES: Final = 8 << 20
@@ -57,7 +58,9 @@ class RemoteFileSystem:
     def _translate_errors(method: Callable[..., Any]) -> Callable[..., Any]:
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             try:
-                return method(*args, **kwargs)
+                # With its retries, one request to a hung store outlasts a task's time limit.
+                with without_deadline():
+                    return method(*args, **kwargs)
             except Exception as error:
                 message = env.MQ_BACKUP_S3_ENDPOINT.redact(str(error))
                 if _is_outage(error):

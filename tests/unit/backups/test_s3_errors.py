@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import time
 from typing import Final
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from botocore import exceptions
 from s3fs.errors import translate_boto_error
 
 from brokers.backup_storage.errors import StoreFailed, StoreUnavailable
+from brokers.backup_storage.remote import RemoteFileSystem
 from brokers.backup_storage.store import Store
+from brokers.system.watchdog import Deadline, find_expired
 
 pytestmark = pytest.mark.slow  # The fast tier runs without the s3 extra.
 
@@ -49,3 +52,12 @@ def test_only_outages_are_retried(
         store.names()
     assert writing.type == expected
     assert listing.type == expected
+
+
+def test_waiting_for_a_hung_store_does_not_restart_the_services() -> None:
+    def has_expired_after_an_hour() -> bool:
+        return find_expired(time.monotonic() + 3600) is deadline
+
+    files = RemoteFileSystem(Mock(ls=has_expired_after_an_hour))
+    with Deadline("the task", 300) as deadline:
+        assert not files.ls()
