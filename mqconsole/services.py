@@ -39,6 +39,8 @@ Service = Callable[[threading.Event], None]
 """A function that runs until its event is set."""
 
 WATCHDOG_INTERVAL_S: Final = 2.0
+MIN_PAUSE_S: Final = 10.0
+"""If this long passes between two checks, the whole process was paused, such as with its virtual machine."""
 WORKER_CONCURRENCY: Final = 2
 """The number of the worker's threads: one runs the periodic tasks while the other runs a long operation."""
 WORKER_RESTART_DELAY_S: Final = 5.0
@@ -72,8 +74,12 @@ class ServiceThreads:
 
     def run_watchdog(self) -> None:
         """Send heartbeats until ``stop`` is called. After a failure, end the process with status 1."""
+        now = time.monotonic()
         while not self._stop.wait(WATCHDOG_INTERVAL_S):
-            if failure := self.find_failure(time.monotonic()):
+            previous, now = now, time.monotonic()
+            if now - previous >= MIN_PAUSE_S:
+                watchdog.renew_all()
+            if failure := self.find_failure(now):
                 _abort(failure)
             _notify("WATCHDOG=1")
 

@@ -55,6 +55,12 @@ def without_deadline() -> Deadline:
     return Deadline("waiting", math.inf)
 
 
+def renew_all() -> None:
+    """Renew the deadline of every thread. Call it after a pause, in which none of them could make progress."""
+    for deadline in _deadlines.copy().values():
+        deadline.renew()
+
+
 def find_expired(now: float) -> Deadline | None:
     """Return a deadline that has expired at the monotonic time ``now``, if there is one."""
     return next((deadline for deadline in _deadlines.copy().values() if now > deadline.expires_at), None)

@@ -6,13 +6,16 @@ import asyncio
 import threading
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from brokers.embedded.supervisor import hang_detector
 from brokers.embedded.supervisor.child import ProcessSpec, python_command
 from brokers.embedded.supervisor.supervisor import Supervisor
+from brokers.system import watchdog
 from brokers.system.watchdog import Deadline, find_expired, without_deadline
+from mqconsole import services
 from mqconsole.celery import app
 from mqconsole.paths import SOURCE_ROOT
 from mqconsole.services import ServiceThreads
@@ -69,6 +72,30 @@ def test_a_task_is_a_failure_while_it_exceeds_its_limit() -> None:
         assert find_failure_after.apply((11,)).result == "the task tests.slow exceeded its time limit of 10 s"
     finally:
         app.tasks.unregister("tests.slow")
+
+
+@pytest.mark.parametrize(("intervals_s", "is_aborted"), [([2, 3600, 2], False), ([2] * 6, True)])
+def test_a_pause_of_the_whole_process_is_not_a_stuck_thread(
+    intervals_s: list[float], is_aborted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Mock(monotonic=Mock(return_value=0.0))
+    remaining_s = intervals_s.copy()
+
+    def wait_for_stop(timeout_s: float) -> bool:
+        if not remaining_s:
+            return True
+        clock.monotonic.return_value += remaining_s.pop(0)
+        return False
+
+    monkeypatch.setattr(services, "time", clock)
+    monkeypatch.setattr(watchdog, "time", clock)
+    monkeypatch.setattr(watchdog, "_deadlines", {})
+    monkeypatch.setattr(services, "_abort", abort := Mock())
+    threads = ServiceThreads({})
+    monkeypatch.setattr(threads._stop, "wait", wait_for_stop)
+    with Deadline("the loop", 10):
+        threads.run_watchdog()
+    assert abort.called == is_aborted
 
 
 def test_the_supervisor_replaces_a_process_whose_heartbeats_stop(
