@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from datetime import datetime
+from typing import Final
 
 from celery import shared_task
 from django.db.models import Exists, OuterRef, QuerySet
@@ -21,6 +22,8 @@ from monitoring.notifications import sender
 
 logger = logging.getLogger(__name__)
 
+_channel_locks: Final[sender.ChannelLocks] = {}
+
 
 @shared_task(name=schedule.EVALUATION_TASK, time_limit=60)
 def evaluate_rules(now: datetime | None = None, remaining_s: float | None = None) -> float | None:
@@ -34,7 +37,7 @@ def evaluate_rules(now: datetime | None = None, remaining_s: float | None = None
 @shared_task(name=schedule.DELIVERY_TASK)
 def deliver_notifications() -> None:
     """Send the notifications that are due."""
-    sender.deliver_due()
+    sender.deliver_due(channel_locks=_channel_locks)
 
 
 @shared_task

@@ -7,6 +7,7 @@ its lease expires. It is unknown whether the message went out, so it is sent aga
 from __future__ import annotations
 
 import logging
+import threading
 import time
 import uuid
 from collections.abc import Iterable, Sequence
@@ -40,15 +41,18 @@ RATE_LIMIT_WINDOW: Final = timedelta(minutes=1)
 MAX_NOTIFICATIONS_PER_RUN: Final = 2000
 """The maximum number of notifications per channel that one call of ``deliver_due`` loads."""
 
+ChannelLocks = dict[int, threading.Lock]
+"""A lock for each channel, by its primary key."""
 State = Notification.State
 _random = SystemRandom()
 
 
-def deliver_due(limit: int = 200) -> int:
+def deliver_due(limit: int = 200, channel_locks: ChannelLocks | None = None) -> int:
     """Send up to ``limit`` messages and return the number of notifications delivered.
 
     A channel that fails is skipped for the rest of this call and goes last in the next, so that it does not
-    delay other channels.
+    delay other channels. Threads that share ``channel_locks`` skip each other's channels, so that a slow
+    receiver occupies only one of them.
     """
     started = time.monotonic()
     _reset_future_times()
@@ -56,15 +60,22 @@ def deliver_due(limit: int = 200) -> int:
     enqueue_due_escalations()
     _fail_expired()
     delivered = 0
+    locks = {} if channel_locks is None else channel_locks
     for channel in _due_channels():
-        for notifications in _batches(channel):
-            if limit <= 0 or time.monotonic() - started > MAX_RUN_TIME_S:
-                break
-            limit -= 1
-            sent = _send(channel, notifications)
-            if sent is None:
-                break
-            delivered += sent
+        lock = locks.setdefault(channel.pk, threading.Lock())
+        if not lock.acquire(blocking=False):
+            continue
+        try:
+            for notifications in _batches(channel):
+                if limit <= 0 or time.monotonic() - started > MAX_RUN_TIME_S:
+                    break
+                limit -= 1
+                sent = _send(channel, notifications)
+                if sent is None:
+                    break
+                delivered += sent
+        finally:
+            lock.release()
     return delivered
 
 

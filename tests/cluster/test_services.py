@@ -8,20 +8,35 @@ import signal
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Final
 
 import pytest
 
+from brokers.system.network import safe_http
 from tests.cluster.services import Services
 from tests.cluster.stack import Stack
 from tests.cluster.test_crash_operations import fill
+from tests.notification_receivers import Webhook
 from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 
+NOTIFY_SCRIPT: Final = """
+from unittest.mock import Mock
+from django.db import transaction
+from monitoring.notifications import outbox
+from tests.console.notification_factories import create_webhook_channel, fire_alert
+with transaction.atomic():
+    for url in values["urls"]:
+        create_webhook_channel(Mock(url=url), url)
+    outbox.enqueue([fire_alert("a"), fire_alert("b")])
+"""
+
 
 @pytest.fixture(scope="module")
 def services(tmp_path_factory: pytest.TempPathFactory, migrated: Path) -> Iterator[Services]:
-    with closing(Services(tmp_path_factory.mktemp("services") / "home", MQ_NODES="1")) as services:
+    home = tmp_path_factory.mktemp("services") / "home"
+    with closing(Services(home, MQ_NODES="1", MQ_OUTGOING_ALLOWED="127.0.0.0/8")) as services:
         services.manage("cluster", "start")
         shutil.copy(migrated, services.home / "console.sqlite3")
         yield services
@@ -71,6 +86,19 @@ def test_a_failed_thread_ends_the_process(services: Services, fault: str, reason
     assert services.wait_for_exit("services") == 1
     assert f"Exiting for a restart, because {reason}" in log.read_text()
     assert "most recent call first" in log.read_text()
+
+
+def test_a_slow_receiver_does_not_delay_other_channels(services: Services) -> None:
+    with Webhook() as slow, Webhook() as fast:
+        slow.pause = safe_http.TIMEOUT_S
+        services.start("services")
+        services.shell(NOTIFY_SCRIPT, urls=[slow.url, fast.url])
+        fast.wait(2)
+        attempts = services.rows("select 1 from monitoring_delivery where not ok")
+        services.kill("services")
+        assert not attempts, "the second channel has waited for the first one's timeout"
+        assert len(slow.requests) <= 1
+    services.shell("from monitoring.models import Channel; Channel.objects.all().delete()")
 
 
 def test_the_services_stop_cleanly_while_the_broker_is_down(services: Services) -> None:
