@@ -73,7 +73,8 @@ def test_all_followers_get_one_entry_at_once_in_each_race_interval() -> None:
     for _ in range(30):
         cluster.run(Settings().race_interval / 10)
         propose(cluster)
-        raced_count += not any(lags(cluster).values())
+        if not any(lags(cluster).values()):
+            raced_count += 1
     assert raced_count in (2, 3)
 
 
