@@ -3,11 +3,13 @@
 import logging
 import os
 import sys
-from typing import Any
+from typing import Any, Final
 
 from celery import Celery, Task
+from celery.app.amqp import AMQP
 from celery.signals import worker_init, worker_process_init, worker_ready
 from django.conf import settings
+from kombu import Connection
 
 from brokers.embedded.supervisor import console_login, task_broker
 from brokers.system.allocator import start_trimming
@@ -15,6 +17,9 @@ from brokers.system.watchdog import Deadline
 from monitoring.worker import HeartbeatStep
 
 logger = logging.getLogger(__name__)
+
+MAX_RECONNECT_INTERVAL_S: Final = 3
+"""With kombu's 30 s, the worker would still be missing when the alert about an outage of its broker resolves."""
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mqconsole.settings")
 # Django's system checks import all views, which workers and beat do not need. "mqconsole migrate" has already
@@ -40,6 +45,16 @@ class TimeLimitedTask(Task):
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         with Deadline(f"the task {self.name}", self.time_limit or self.app.conf.task_time_limit):
             return self.run(*args, **kwargs)
+
+
+class _Connection(Connection):
+    def ensure_connection(self, *args: Any, **kwargs: Any) -> Any:
+        kwargs.setdefault("interval_max", MAX_RECONNECT_INTERVAL_S)
+        return super().ensure_connection(*args, **kwargs)
+
+
+class _Amqp(AMQP):
+    Connection = _Connection
 
 
 class ConsoleCelery(Celery):
@@ -77,7 +92,7 @@ def _check_broker(**kwargs: Any) -> None:
 
 # Celery's Django integration puts the working directory on sys.path, where a user's files would shadow modules.
 _search_path = sys.path.copy()
-app = ConsoleCelery("mqconsole", task_cls=TimeLimitedTask)
+app = ConsoleCelery("mqconsole", amqp=_Amqp, task_cls=TimeLimitedTask)
 sys.path[:] = _search_path
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks()

@@ -154,7 +154,7 @@ class Failover(QueueOperation[FailoverParameters, FailoverResult]):
 def _describe_lag(replica: Replica) -> str:
     if replica.lag is None:
         return _("does not report its lag")
-    if replica.lag == 0:
+    if replica.behind == 0:
         return _("is up to date")
     return format_plural(
         "is %(count)s entry behind and will catch up first",

@@ -538,7 +538,7 @@ class Group:
         settings = self.context.settings
         if not progress.was_caught_up or self.log.last - progress.next_index >= settings.max_deferred_entries:
             return False
-        if self.context.is_racing or self.transferee or self.id in settings.low_latency_groups:
+        if progress.peer.is_racing or self.transferee or self.id in settings.low_latency_groups:
             return False
         if not self._has_quorum_without(progress):
             return False
@@ -731,7 +731,9 @@ class Group:
                 if is_spare:
                     self.context.prefer(progress.peer)
                 elif message.match_index <= min(self.commit_index, self.durable_index):
-                    self.context.is_racing = False  # This node and the preferred followers were the quorum.
+                    # This node and the preferred followers were the quorum, so the others have lost the race.
+                    for other in self.progress.values():
+                        other.peer.is_racing = False
                 # The commit may have removed this leader from the group.
                 if self.role is not Role.LEADER:
                     return

@@ -344,7 +344,7 @@ class MultiRaft:
         context = self._context
         if context.now >= self._next_race_at:
             self._next_race_at = context.now + context.settings.race_interval
-            context.is_racing = True
+            context.start_race()
         context.deferring_groups.clear()
         for peer in context.peers.values():
             deferred, peer.deferred_groups = peer.deferred_groups, {}

@@ -93,7 +93,6 @@ class NodeContext:
         durable_token: All batches up to this one are on disk. A message that depends on a later batch is held
             until that batch is durable.
         reschedule: Tells the driver that the time of the next tick may have changed.
-        is_racing: All followers get new entries at once, to find the fastest. See ``Group.broadcast_append``.
         deferring_groups: The groups with uncommitted entries that a spare follower has not been sent.
     """
 
@@ -113,7 +112,6 @@ class NodeContext:
         self.settings = settings
         self.now = 0.0
         self.reschedule = reschedule
-        self.is_racing = True
         self.deferring_groups: dict[int, None] = {}
         self.grace_until = 0.0
         self.election_duration = 0.0
@@ -148,7 +146,11 @@ class NodeContext:
     def prefer(self, peer: Peer) -> None:
         """Give ``peer`` the highest rank. The follower that becomes a spare one competes for the next entry."""
         peer.rank = 1 + max([other.rank for other in self.peers.values()])
-        self.is_racing = True
+        self.start_race()
+
+    def start_race(self) -> None:
+        for peer in self.peers.values():
+            peer.is_racing = True
 
     def random_between(self, low: float, high: float) -> float:
         return self.rng.uniform(low, high)

@@ -79,6 +79,7 @@ class Peer:
         inflight_bytes: Entry and snapshot bytes that were sent to it and are not yet durable there.
         blocked_groups: Groups that wait, in order, for ``inflight_bytes`` to fall below the limit.
         rank: Among a group's followers, those with the highest ranks get new entries first.
+        is_racing: It gets new entries at once even as a spare follower. See ``Group.broadcast_append``.
         deferred_groups: Groups whose new entries it gets from ``MultiRaft.send_deferred_entries``.
     """
 
@@ -102,6 +103,7 @@ class Peer:
         self.inflight_bytes = 0
         self.blocked_groups: dict[int, None] = {}
         self.rank = -node
+        self.is_racing = True
         self.deferred_groups: dict[int, None] = {}
         self.seq = 0
         self._sent_heartbeats: deque[tuple[int, float, list[tuple[int, int, int]]]] = deque(maxlen=64)
