@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import combinations
@@ -160,16 +160,28 @@ class Run:
         await world.until(lambda: all(workload.statuses.values()), "all devices have published their status")
         for _ in range(LATE_WILL_S if "mqtt" in self._features else 1):
             await asyncio.sleep(2 * SAMPLE_INTERVAL_S)
-            await world.until(lambda: {*self._backlogs.values()} == {0}, "all queues are empty")
+            await self._until_drained(lambda: {*self._backlogs.values()} == {0}, "all queues are empty")
             if not any(checker.find_losses()):
                 return
             await asyncio.sleep(1)
+
+    async def _until_drained(self, condition: Callable[[], bool], description: str) -> None:
+        """Wait for ``condition`` while the backlog keeps shrinking. A queue with room for one message is slow."""
+
+        def count_backlog() -> float:
+            return sum(inf if count is None else count for count in self._backlogs.values())
+
+        def has_progressed(previous_count: float) -> bool:
+            return condition() or count_backlog() < previous_count
+
+        while not condition():
+            await self._world.until(partial(has_progressed, count_backlog()), description)
 
     async def _drain_scheduled(self) -> None:
         """Check that only the distant messages remain, and release them."""
         world = self._world
         workload = self._workload
-        await world.until(workload.are_only_distant_left, "only the distant messages are left")
+        await self._until_drained(workload.are_only_distant_left, "only the distant messages are left")
         for queue in workload.due_queues:
             self._findings += self._due_checker.check_count(queue, await workload.count_scheduled(queue))
         await world.until(world.is_in_sync, "all replicas are in sync")
