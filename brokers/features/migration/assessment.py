@@ -47,8 +47,8 @@ from brokers.text.translatable import gettext_noop, join_texts
 Level = Literal["blocker", "difference", "ok"]
 
 PLANNED_RATES_PER_S: Final = {
-    "compiled": {"30-queues": 540, "window": 12_000, "64-kib": 470},
-    "interpreted": {"30-queues": 220, "window": 11_000, "64-kib": 250},
+    "compiled": {"30-queues": 2400, "window": 47_000, "64-kib": 1200},
+    "interpreted": {"30-queues": 1700, "window": 38_000, "64-kib": 1100},
 }
 """The "plan for" rates of docs/reference/performance.md, by build and by the benchmark's name."""
 DEFAULT_REPLICAS: Final = 3
