@@ -76,7 +76,8 @@ class ServiceThreads:
         """Send heartbeats until ``stop`` is called. After a failure, end the process with status 1."""
         now = time.monotonic()
         while not self._stop.wait(WATCHDOG_INTERVAL_S):
-            previous, now = now, time.monotonic()
+            previous = now
+            now = time.monotonic()
             if now - previous >= MIN_PAUSE_S:
                 watchdog.renew_all()
             if failure := self.find_failure(now):

@@ -35,10 +35,12 @@ def repeat(stop: threading.Event, name: str, iteration: Callable[[], float]) -> 
             except Error as error:
                 logger.warning("The %s loop is waiting for the database: %s", name, error)
                 connection.close()
-                delay_s, backoff_s = backoff_s, min(2 * backoff_s, MAX_BACKOFF_S)
+                delay_s = backoff_s
+                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
             except Exception:
                 logger.exception("The %s loop failed and will retry", name)
-                delay_s, backoff_s = backoff_s, min(2 * backoff_s, MAX_BACKOFF_S)
+                delay_s = backoff_s
+                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
             if stop.wait(delay_s):
                 return
     finally:

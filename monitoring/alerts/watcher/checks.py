@@ -49,7 +49,7 @@ class Watcher:
         self._last_poll = now
         self._last_evaluation: datetime | None = None
         self._is_standby = False
-        """Whether another process made the last evaluation."""
+        """True if the last evaluation ran in another process."""
         self._extra_evaluation: datetime | None = None
         self._running_nodes: dict[int, float] = {}
         self._last_heartbeat: datetime | None = None
@@ -99,7 +99,8 @@ class Watcher:
             .get(RUNNING_NODES_METRIC, 0.0)
             for cluster, names, data in _read_cluster_values()
         }
-        previous, self._running_nodes = self._running_nodes, running
+        previous = self._running_nodes
+        self._running_nodes = running
         return any(count < previous.get(cluster, 0.0) for cluster, count in running.items())
 
     def _evaluate(self, now: datetime) -> None:

@@ -347,7 +347,8 @@ class MultiRaft:
             context.start_race()
         context.deferring_groups.clear()
         for peer in context.peers.values():
-            deferred, peer.deferred_groups = peer.deferred_groups, {}
+            deferred = peer.deferred_groups
+            peer.deferred_groups = {}
             for group_id in deferred:
                 group = self._groups[group_id]
                 group.replicate_to(group.progress[peer.node])
