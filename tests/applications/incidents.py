@@ -1,4 +1,4 @@
-"""Generates the changes that break each element of a running application. See docs/reference/applications.md.
+"""Generates the changes that break each element of a running application. See docs/internals/testing.md.
 
 The generator does not know which changes are harmful: ``harm`` decides that afterwards.
 """

@@ -172,7 +172,7 @@ TABLE: Final = (
     ),
     Case(
         "machines",
-        f"The same on three simulated machines, {ROUND_TRIP_MS} ms round trip",
+        f"Median confirm latency on three simulated machines, {ROUND_TRIP_MS} ms round trip",
         _latency,
         "confirm_p50_ms",
         [Target(0.8, is_max=True)],
@@ -532,7 +532,7 @@ MQTT: Final = (
         )
         for title, metric, notes in (
             ("Memory for each idle MQTT connection", "connection_kb", {"connection_count": "connections"}),
-            ("The same with one subscription", "subscriber_kb", {}),
+            ("Memory for each idle MQTT connection with one subscription", "subscriber_kb", {}),
         )
     ),
     _mqtt_case(

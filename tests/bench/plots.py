@@ -1,4 +1,4 @@
-"""Draws SVG charts for the documentation: the results of a sweep, and the growth of data over time."""
+"""Draws SVG charts for the results of a sweep."""
 
 from __future__ import annotations
 
@@ -30,20 +30,6 @@ def draw(title: str, points: dict[int, Result], path: Path) -> None:
     _finish(latency, points, title, "Confirm latency in ms (lower is better)")
     legend = dict(zip(*latency.get_legend_handles_labels()[::-1], strict=True))
     figure.legend(legend.values(), legend, loc="outside lower center", ncols=3, frameon=False)
-    save(figure, path)
-
-
-def draw_growth(panels: dict[str, dict[str, list[int]]], path: Path) -> None:
-    """Write one plot per title of ``panels`` to ``path``, with a line for each list of daily counts."""
-    figure = Figure(figsize=(9, 5.2), layout="constrained")
-    for position, (title, lines) in enumerate(panels.items(), 1):
-        axes = figure.add_subplot(1, len(panels), position)
-        for number, (label, counts) in enumerate(lines.items()):
-            # There are ten colors.
-            axes.plot(counts, label=label, color=f"C{number}", linestyle="-" if number < 10 else "--")
-        axes.set(title=title, xlabel="Day", ylabel="Rows or files")
-        axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.16), ncols=2, fontsize=8, frameon=False)
-        axes.grid(alpha=0.3)
     save(figure, path)
 
 

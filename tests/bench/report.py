@@ -12,9 +12,6 @@ from typing import Final
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from tests.bench import plots
 from tests.bench.cases import (
-    APPLICATIONS,
-    LIGHT_LOAD,
-    ONE_NODE,
     SECTIONS,
     SWEEPS,
     TABLE,
@@ -45,7 +42,7 @@ PAGE_FILE: Final = "performance.md"
 README_FILE: Final = "../../README.md"
 PAGES: Final = {
     PAGE_FILE: ("summary", "capacity", "cores"),
-    "benchmark-results.md": (*SECTIONS, "latency", "targets", "details", "conditions"),
+    "benchmark-results.md": (*SECTIONS, "latency", "targets", "conditions"),
     "benchmark-sweeps.md": ("losses", "sweeps"),
     README_FILE: ("readme",),
 }
@@ -54,14 +51,9 @@ README_ROWS: Final = select_rows(
     "window awaited 50-clients 30-queues 100-queues celery rpc-on-leader rpc rpc-on-leader:broker_cpu_us latency "
     "8-queues 8-queues:idle_percent one-node-window one-node-celery one-node-64-kib"
 )
-SUMMARY_ROWS: Final = (
-    select_rows(
-        "window awaited 50-clients 30-queues 100-queues fanout 64-kib exclusive-queue celery rpc-on-leader rpc "
-        "celery:broker_cpu_us rpc-on-leader:broker_cpu_us latency size/131072 queues/1000 "
-        "celery-reconnect celery-faults frozen-leader after-failover mqtt-idle idle-queues"
-    )
-    + [case for case in LIGHT_LOAD if case.targets]
-    + [*ONE_NODE]
+SUMMARY_ROWS: Final = select_rows(
+    "window awaited 100-queues 64-kib celery rpc latency frozen-leader 8-queues:idle_percent "
+    "one-node-window one-node-rpc"
 )
 ONE_QUEUE_ROWS: Final = select_rows("window 50-clients 64-kib")
 CAPACITY_ROWS: Final = (*ONE_QUEUE_ROWS, *select_rows("30-queues 100-queues fanout"))
@@ -70,6 +62,8 @@ BEST_CASE_MARK: Final = "\N{DAGGER}"
 BEST_CASE_NOTE: Final = (
     f"{BEST_CASE_MARK} Best case: a new cluster without a console, and clients on their queue's leader."
 )
+MET: Final = "met"
+MISSED: Final = "**missed**"
 NO_RESULTS: Final = "No results are stored. Run `make bench`."
 UNITS: Final = {
     "rate": "/s",
@@ -139,12 +133,16 @@ def _describe_target(target: Target, metric: str) -> str:
     return f"{'≤' if target.is_max else '≥'} {bound}"
 
 
+def _describe_targets(case: Case) -> str:
+    return ", or ".join(_describe_target(target, case.metric) for target in case.targets)
+
+
 def verdict(case: Case, result: Result) -> str:
     """Return "met" or "missed", or the reason why neither is known."""
     if result.skip_reason:
         return "skipped"
     if result.error(COMPILED):
-        return "**missed**"
+        return MISSED
     is_complete = True
     for target in case.targets:
         metric = case.metric
@@ -153,8 +151,8 @@ def verdict(case: Case, result: Result) -> str:
         if value is None:
             is_complete = False
         elif value <= target.bound if target.is_max else value >= target.bound:
-            return "met"
-    return "**missed**" if is_complete else "not compared"
+            return MET
+    return MISSED if is_complete else "not compared"
 
 
 def _problems(results: Iterable[tuple[str, Result]]) -> str:
@@ -184,7 +182,9 @@ def render_rows(cases: Sequence[Case], results: Results) -> str:
     if not measured:
         return ""
     subjects = [
-        subject for subject in (*BROKERS, MOSQUITTO, FLOOR) if any(subject in case.subjects for case in cases)
+        subject
+        for subject in (*BROKERS, MOSQUITTO, FLOOR)
+        if any(_cell(result, subject, case.metric) for case, result in measured)
     ]
     rows = []
     notes = []
@@ -239,7 +239,6 @@ def render_targets(results: Results) -> str:
     rows = []
     for case, result in _measured(TARGETS, results):
         if COMPILED in result.runs or result.skip_reason:
-            targets = ", or ".join(_describe_target(target, case.metric) for target in case.targets)
             references = [target.reference for target in case.targets if target.reference]
             ratios = "; ".join(_ratio(result, COMPILED, case.metric, reference) for reference in references)
             rows.append(
@@ -247,43 +246,30 @@ def render_targets(results: Results) -> str:
                     _mark(case.title, result),
                     _cell(result, COMPILED, case.metric),
                     ratios,
-                    targets,
+                    _describe_targets(case),
                     verdict(case, result),
                 ]
             )
     return _marked_table(["Workload", LABELS[COMPILED], "Ratio", "Target", "Result"], rows)
 
 
-def _node_cpu(result: Result, subject: str) -> str:
-    names = dict.fromkeys(name for run in result.runs.get(subject, []) for name in run.metrics)
-    medians = [result.median(subject, name) for name in names if name.startswith("node")]
-    return " / ".join(format_number(median) for median in medians if median is not None)
-
-
-def _generator_cpu(result: Result, subject: str) -> str:
-    cores = result.median(subject, "generator_cores")
-    return "" if cores is None else f"{cores * 100:.0f} %"
-
-
-def _details(results: Results) -> str:
+def _missed_targets(results: Results) -> str:
+    """Return the number of met targets, and the others without their values, which the pages already show."""
+    measured = [(case, result) for case, result in _measured(TARGETS, results) if COMPILED in result.runs]
+    if not measured:
+        return ""
+    met_count = sum(verdict(case, result) == MET for case, result in measured)
     rows = [
-        [
-            case.title,
-            LABELS[subject],
-            f"{format_number(min(values))} to {_with_unit(max(values), case.metric)} ({len(values)})",
-            _node_cpu(result, subject),
-            _generator_cpu(result, subject),
-        ]
-        for case, result in _measured((*TABLE, *APPLICATIONS, *ONE_NODE), results)
-        for subject in BROKERS
-        if (values := result.values(subject, case.metric))
+        [case.title, _describe_targets(case)] for case, result in measured if verdict(case, result) == MISSED
     ]
-    header = ["Range (runs)", "CPU µs per message, by node", "Load generator, share of one core"]
-    return _table(["Workload", "Broker", *header], rows) if rows else ""
+    return _paragraphs(
+        f"The compiled build meets {met_count} of {len(measured)} targets.",
+        _table(["Workload", "Missed target"], rows) if rows else "",
+    )
 
 
 def _latency(results: Results) -> str:
-    metrics = ("confirm_p50_ms", "confirm_p99_ms", "delivery_p50_ms", "delivery_p99_ms", "send_lag_p50_ms")
+    metrics = ("confirm_p50_ms", "confirm_p99_ms", "delivery_p50_ms", "delivery_p99_ms")
     rows = [
         [
             _cell(result, subject, "round_trip_ms") or "One machine",
@@ -301,7 +287,6 @@ def _latency(results: Results) -> str:
         "p99",
         "Delivery median",
         "p99",
-        "Send lag",
     ]
     return _table(header, rows) if rows else ""
 
@@ -329,12 +314,11 @@ def _sweep(sweep: Sweep, results: Results) -> str:
             _mark(f"{point:,}", result),
             *(_compared_cell(result, subject, "rate") for subject in subjects),
             *(latency(result, subject) for subject in subjects),
-            " / ".join(filter(None, (_generator_cpu(result, subject) for subject in subjects))),
         ]
         for point, result in points.items()
     ]
     labels = [LABELS[subject] for subject in subjects]
-    header = [sweep.title, *labels, *(f"{label} median / p99" for label in labels), "Load generator"]
+    header = [sweep.title, *labels, *(f"{label} median / p99" for label in labels)]
     return _paragraphs(
         f"## {sweep.title}",
         sweep.description,
@@ -379,13 +363,12 @@ def _losses(results: Results) -> str:
 
 
 def _conditions(results: Results) -> str:
-    groups: dict[str, dict[str, None]] = defaultdict(dict)
-    for key, result in results.items():
-        text = "; ".join(f"{name}: {value}" for name, value in result.conditions.items())
-        groups[text][f"`{key.partition('/')[0]}`"] = None
-    return "\n".join(
-        f"- {', '.join(keys) if len(groups) > 1 else 'All results'}. {text}." for text, keys in groups.items()
-    )
+    """List each condition with the values that occur in the results."""
+    values: dict[str, dict[str, None]] = defaultdict(dict)
+    for result in results.values():
+        for name, value in result.conditions.items():
+            values[name][value] = None
+    return "\n".join(f"- {name}: {' or '.join(distinct)}" for name, distinct in values.items())
 
 
 def render_parts(results: Results) -> dict[str, str]:
@@ -395,9 +378,8 @@ def render_parts(results: Results) -> dict[str, str]:
         "readme": _summary(README_ROWS, results),
         "summary": _summary(SUMMARY_ROWS, results),
         "cores": _cores(results),
-        "targets": render_targets(results),
+        "targets": _missed_targets(results),
         "latency": _latency(results),
-        "details": _details(results),
         "sweeps": _paragraphs(*(_sweep(sweep, results) for sweep in SWEEPS)),
         "capacity": _capacity(results),
         "losses": _losses(results),

@@ -189,6 +189,10 @@ def test_cpu_time_and_p99_have_their_own_targets() -> None:
         ("0.400", "met"),
         ("1.10", "**missed**"),
     ]
+    summary, table = report.render_parts(stored)["targets"].split("\n\n")
+    assert "meets 1 of 2 targets" in summary
+    assert "p99" in table
+    assert "Celery" not in table
 
 
 def test_published_errors_contain_no_paths() -> None:
@@ -221,8 +225,8 @@ def test_table_shows_medians_failures_and_skipped_rows() -> None:
 
     table = report.render_rows(TABLE, stored)
 
-    assert "| 41,200/s (4.12) |  | 10,000/s |" in table
-    assert "| failed |  | 100/s |" in table
+    assert "| 41,200/s (4.12) | 10,000/s |" in table
+    assert "| failed | 100/s |" in table
     assert report.verdict(CASES["fanout"], fanout) == "**missed**"
     assert f"Compiled: `{FAILED.error}`" in table
     assert "skipped, because root is required" in table

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
@@ -62,13 +61,6 @@ def test_tables_level_off_within_30_days(
         simulation.run_day()
         days.append(simulation.count())
     counts = {name: [day[name] for day in days] for name in days[0]}
-    if chart := os.environ.get("RETENTION_CHART"):
-        from tests.bench.plots import draw_growth  # Only the chart needs matplotlib.
-
-        panels = {"Expiring data": LEVELING, "Permanent records": PERMANENT}
-        draw_growth(
-            {title: {name: counts[name] for name in names} for title, names in panels.items()}, Path(chart)
-        )
 
     limits = {
         name: max(counts[name][SETTLED_DAY - CYCLE_DAYS : SETTLED_DAY]) for name in (*LEVELING, *BOUNDED)
