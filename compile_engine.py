@@ -1,4 +1,4 @@
-"""Compile the engine's per-message path with mypyc. See docs/decisions/0129-compiled-engine.md.
+"""Compile the engine's per-message path with mypyc. See docs/design/performance.md#compiled-engine.
 
 ``python compile_engine.py DIRECTORY`` writes the extension modules to their paths below that directory. It must not
 be the checkout, where an outdated one would hide a changed source file. For a checkout, run ``make compile``.

@@ -1,6 +1,6 @@
 """Hatchling build hook: add the generated files to the sdist, and all resources to the wheel.
 
-See docs/decisions/0081-packaging.md. mqconsole/paths.py locates the resources at run time.
+See docs/design/deployment.md#packaging-and-settings. mqconsole/paths.py locates the resources at run time.
 With ``MQCONSOLE_BUILD=compiled``, the wheel is a platform wheel with the compiled engine.
 """
 

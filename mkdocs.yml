@@ -7,7 +7,6 @@ exclude_docs: |
   __pycache__/
 not_in_nav: |
   /runbooks/**
-  /decisions/**
 hooks:
   - docs/hooks.py
 
@@ -135,6 +134,22 @@ nav:
           - reference/performance.md
           - reference/benchmark-results.md
           - reference/benchmark-sweeps.md
+  - Design:
+      - design/index.md
+      - design/replication.md
+      - design/partitions.md
+      - design/storage.md
+      - design/queues.md
+      - design/scheduling.md
+      - design/performance.md
+      - design/protocols.md
+      - design/deployment.md
+      - design/recovery.md
+      - design/console.md
+      - design/operations.md
+      - design/messages.md
+      - design/monitoring.md
+      - design/dependencies.md
   - Internals:
       - internals/architecture.md
       - contributing.md
@@ -146,11 +161,8 @@ nav:
       - internals/developing-operations.md
       - internals/developing-pages.md
       - internals/developing-statistics.md
-      - internals/transfers.md
-      - internals/broker.md
       - internals/control-api.md
       - internals/formats.md
       - internals/documentation.md
       - internals/releasing.md
-      - internals/decisions.md
       - security-policy.md

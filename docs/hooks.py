@@ -27,9 +27,6 @@ TOP_LEVEL_PAGES: Final = {
 SECTION_FOLDERS: Final = (".", "getting-started", "guides", "reference", "internals")
 LINKED_PAGE: Final = re.compile(r"(?<=\]\()[\w./-]+\.md")
 MARKER: Final = re.compile(r"^<!-- generated: ([a-z-]+) -->$", re.MULTILINE)
-DECISION_STATUS: Final = re.compile(
-    r"^\*\*Status:\*\* accepted on (?P<date>[\d-]+)\.(?P<notes>.*)$", re.MULTILINE
-)
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -73,8 +70,6 @@ def _resolve_links(text: str, page: Page) -> str:
 def _generate(section: str, page: Page) -> Iterable[str]:
     from mqconsole.reference import SECTIONS  # It imports models, so Django must be set up first.
 
-    if section == "decisions":
-        return _list_decisions()
     if section in ("runbooks", "runbooks-zh-hans"):
         return _list_pages(DOCS_DIR / section.replace("-", "/", 1))
     if section == "alert-catalog":
@@ -89,20 +84,6 @@ def _generate(section: str, page: Page) -> Iterable[str]:
 def _list_pages(directory: Path) -> Iterable[str]:
     for path in sorted(directory.glob("*.md")):
         yield f"- {_link_to(path)}"
-
-
-def _list_decisions() -> Iterable[str]:
-    yield "| Decision | Date | Status |"
-    yield "| --- | --- | --- |"
-    for path in sorted((DOCS_DIR / "decisions").glob("*.md")):
-        status = DECISION_STATUS.search(path.read_text(encoding="utf-8"))
-        if status is None:
-            raise PluginError(
-                f"{path.name} has no valid status line. See docs/internals/decisions.md for its form."
-            )
-        notes = status["notes"].replace("](", "](decisions/").strip()
-        state = notes if "Superseded by" in notes else f"Accepted. {notes}"
-        yield f"| {_link_to(path)} | {status['date']} | {state} |"
 
 
 def _link_to(page: Path) -> str:

@@ -1,7 +1,9 @@
-"""The services process: the Celery worker, beat, the collector and the watcher as threads (docs/decisions/0172).
+"""The services process: the Celery worker, beat, the collector and the watcher as threads.
 
 A watchdog thread ends the process if a service has ended or missed a deadline. It also sends
 heartbeats to the supervisor or systemd, which replace the process if it exits or hangs as a whole.
+
+See docs/design/deployment.md#console-processes.
 """
 
 from __future__ import annotations

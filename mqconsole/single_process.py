@@ -1,6 +1,7 @@
 """``python -m mqconsole.single_process DAPHNE_ARGUMENTS``: run the services in the web process.
 
-Only containers whose memory limit is too small for two processes use this (docs/decisions/0172).
+Only containers whose memory limit is too small for two processes use this
+(docs/design/deployment.md#console-processes).
 """
 
 from __future__ import annotations

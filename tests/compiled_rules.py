@@ -1,6 +1,8 @@
-"""Finds constructs that pass mypy but behave differently when mypyc compiles them. See decision 0129.
+"""Finds constructs that pass mypy but behave differently when mypyc compiles them.
 
 The rules read the syntax tree and match classes by name. They do not infer types.
+
+See docs/design/performance.md#rules-for-compiled-code.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The adapter of a user to whom masking rules apply. See docs/decisions/0126-masking.md.
+"""The adapter of a user to whom masking rules apply. See docs/design/messages.md#masking.
 
 It masks all message content that an adapter returns. It never sends a search to the broker, which would match the
 originals, so that even the length of an empty page could reveal a value. It searches the masked messages instead,
-and lets the broker skip only those that cannot match. See docs/decisions/0167-search-signs.md.
+and lets the broker skip only those that cannot match. See docs/design/messages.md#masking.
 """
 
 from __future__ import annotations

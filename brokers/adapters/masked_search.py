@@ -1,4 +1,4 @@
-"""Decides which parts of a masked user's query may narrow the search. See docs/decisions/0167-search-signs.md."""
+"""Decides which parts of a masked user's query may narrow the search. See docs/design/messages.md#masking."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The archiver process. One runs on each machine, and the one that holds the cluster's lease writes the archive.
 
-It uses neither the console's settings nor its database. See docs/decisions/0122-archiver-in-the-broker.md.
+It uses neither the console's settings nor its database. See docs/design/recovery.md#archive.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""The names of the console's own queues, and whose permissions apply to them. See decision 0164.
+"""The names of the console's own queues, and whose permissions apply to them.
 
 Give a new queue of the console a name that starts with ``mqconsole-``. No role's pattern then matches it. If it
 holds the messages of one other queue, name it after that queue, and add its prefix to ``_COPY_PREFIXES``.
+
+See docs/design/console.md#the-consoles-queues.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The effects of an operation, and the authority that each one needs (decision 0147)."""
+"""The effects of an operation, and the authority that each one needs (docs/design/operations.md#effects)."""
 
 from __future__ import annotations
 

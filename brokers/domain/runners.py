@@ -1,4 +1,4 @@
-"""The runner of an operation, through which the adapters fence its predecessors (decision 0162).
+"""The runner of an operation, through which the adapters fence its predecessors.
 
 A process that was presumed dead can wake up after another one has taken over. Every adapter therefore asks the
 current ``Runner`` before it changes a cluster:
@@ -8,6 +8,8 @@ current ``Runner`` before it changes a cluster:
 - RabbitMQ cannot store a term. The runner records each batch before it is sent, which only the lease holder can do.
   A takeover repeats, counts and marks only these messages.
 - Any other change, such as the start of a shovel, is preceded by a check of the lease.
+
+See docs/design/operations.md#runners.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The data of clients that errors quote, such as routing keys, properties and raw bytes. See decision 0164.
+"""The data of clients that errors quote, such as routing keys, properties and raw bytes.
 
 ``str``, ``repr`` and f-strings give a placeholder, so logs, events and alerts are safe without further code::
 
@@ -7,6 +7,8 @@
     text.reveal()  # for the client that sent the topic
 
 ``redact_client_data`` gives the same result for the errors of RabbitMQ and of release 1.0.0.
+
+See docs/design/scheduling.md#refusals.
 """
 
 from __future__ import annotations

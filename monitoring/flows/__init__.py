@@ -1,4 +1,4 @@
-"""Finds the flows whose work stops completing. See docs/decisions/0169-flows.md.
+"""Finds the flows whose work stops completing. See docs/design/monitoring.md#flows.
 
 flow
     The way of messages from publishers through an exchange to one queue and its consumers.

@@ -22,7 +22,7 @@ from tests.release_check.steps import Step
 MAX_REASON_LENGTH: Final = 200
 INTRODUCTION: Final = """\
 One run of `make release-check` generated this page. To repeat it, check out the commit, and run that command.
-It uses only fixed seeds. `docs/internals/faults.md` lists the faults that were found earlier."""
+It uses only fixed seeds. `tests/data/fixed_faults.toml` lists the faults that were found earlier."""
 FOLDER_DESCRIPTIONS: Final = {
     "applications": "Applications on real frameworks, through slow tasks, upgrades and machine faults",
     "browser": "The console's pages in Chromium",

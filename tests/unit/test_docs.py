@@ -6,19 +6,21 @@ import re
 import shlex
 import subprocess
 import sys
+import tomllib
 from argparse import ArgumentParser
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import pytest
+from markdown.extensions.toc import slugify
 
 from brokers.embedded.engine.core.queue.arguments import QUEUE_ARGUMENTS
 from mqconsole import cli, paths, reference
 from tests.peers.boundaries import table as boundaries
 
 ROOT: Final = paths.SOURCE_ROOT
-SECTIONS: Final = (".", "getting-started", "guides", "reference", "internals")
+SECTIONS: Final = (".", "getting-started", "guides", "reference", "design", "internals")
 PAGES: Final = (
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
@@ -29,6 +31,8 @@ CODE_BLOCK: Final = re.compile(r"```(?:sh|console)\n(.*?)```", re.DOTALL)
 SOURCE_PATH: Final = re.compile(
     r"`((?:brokers|deploy|monitoring|mqconsole|static|templates|tests)/[a-z_/.-]+)`"
 )
+PAGE_REFERENCE: Final = r"docs/[a-z/-]+\.md(#[a-z0-9-]+)?"
+HEADING: Final = re.compile(r"^#+ (.+)$", re.MULTILINE)
 EXTERNAL_ASSET: Final = re.compile(r'<(?:script|img|link)\b[^>]*\b(?:src|href)="(?:https?:)?//')
 
 
@@ -67,6 +71,31 @@ def test_documented_commands_are_valid(page: Path, parsers: dict[str, ArgumentPa
 def test_documented_source_paths_exist(page: Path) -> None:
     documented = SOURCE_PATH.findall(page.read_text(encoding="utf-8"))
     assert [path for path in documented if not (ROOT / path).exists()] == []
+
+
+def is_resolvable(page_reference: str) -> bool:
+    """Return whether the page exists, and has a heading for the anchor if there is one."""
+    name, _, anchor = page_reference.partition("#")
+    page = ROOT / name
+    if not page.exists():
+        return False
+    headings = HEADING.findall(page.read_text(encoding="utf-8"))
+    return not anchor or anchor in {slugify(heading, "-") for heading in headings}
+
+
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs a Git checkout")
+def test_references_from_code_to_pages_resolve() -> None:
+    command = ["git", "grep", "-I", "--only-matching", "--extended-regexp", PAGE_REFERENCE, "--", ":!docs"]
+    matches = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert [match for match in matches.splitlines() if not is_resolvable(match.partition(":")[2])] == []
+
+
+def test_every_runtime_dependency_has_a_reason() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    names = {re.split(r"[^\w-]", requirement)[0] for requirement in project["dependencies"]}
+    page = (ROOT / "docs/design/dependencies.md").read_text(encoding="utf-8")
+    first_cells = " ".join(re.findall(r"^\| (.+?) \|", page, re.MULTILINE))
+    assert names - set(re.findall(r"[\w-]+", first_cells)) == set()
 
 
 def test_every_queue_argument_is_documented() -> None:

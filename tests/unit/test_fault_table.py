@@ -1,10 +1,11 @@
-"""Each command in docs/internals/faults.md names a test or a regression seed that CI runs."""
+"""Each command in tests/data/fixed_faults.toml names a test or a regression seed that CI runs."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import sys
+import tomllib
 
 import pytest
 
@@ -16,10 +17,9 @@ pytestmark = pytest.mark.slow
 
 
 def list_guards() -> list[str]:
-    """Return the commands in the column "Guarded by"."""
-    lines = (SOURCE_ROOT / "docs/internals/faults.md").read_text(encoding="utf-8").splitlines()
-    cells = {line.split("|")[-2].strip() for line in lines if line.startswith("|")} - {"Guarded by", "---"}
-    return sorted(cell.strip("`") for cell in cells)
+    """Return the commands that guard against the listed faults."""
+    kinds = tomllib.loads((SOURCE_ROOT / "tests/data/fixed_faults.toml").read_text(encoding="utf-8"))
+    return sorted({command for faults in kinds.values() for command in faults})
 
 
 def test_ci_runs_every_guard() -> None:
@@ -28,14 +28,14 @@ def test_ci_runs_every_guard() -> None:
     simulations = {f"python -m {seed.command}" for seed in load_regression_seeds() if seed.is_simulation}
     unknown = [guard for guard in guards if not guard.startswith("pytest ") and guard not in simulations]
     assert not unknown, (
-        "In faults.md, name a pytest test or a simulation of tests/fuzz/regression_seeds.toml."
+        "In fixed_faults.toml, name a pytest test or a simulation of tests/fuzz/regression_seeds.toml."
     )
 
     # pytest fails if a named test does not exist. It lists every case that is in the extended tier.
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "--tier", EXTENDED, *tests]
     result = subprocess.run(command, cwd=SOURCE_ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == pytest.ExitCode.NO_TESTS_COLLECTED, (
-        "faults.md names these tests, but they do not exist or are in the extended tier, which CI does not run. "
+        "These tests of fixed_faults.toml do not exist or are in the extended tier, which CI does not run. "
         f"Remove their `slow` marker, or name other tests.\n{result.stdout}{result.stderr}"
     )
     deselected = re.search(r"(\d+) deselected", result.stdout)

@@ -1,4 +1,7 @@
-"""Sends the term of the current runner with the commands that publish or remove messages (decision 0162)."""
+"""Sends the term of the current runner with the commands that publish or remove messages.
+
+See docs/design/operations.md#runners.
+"""
 
 from __future__ import annotations
 

@@ -5,7 +5,8 @@ address, reconnect delay and protocol, so no part of the definition is lost.
 
 Any policymaker can write that option, and RabbitMQ does not check the access to the virtual host of a URI that has
 a host. The console resumes and copies links as an administrator, so the option ends with a signature of the link's
-name and whole definition. A link without a valid signature is an ordinary link. See decision 0144.
+name and whole definition. A link without a valid signature is an ordinary link.
+See docs/design/operations.md#migration.
 """
 
 from __future__ import annotations

@@ -10,6 +10,5 @@
 - Timeline: the rounds of one history of the cluster. A rollback or a forced recovery starts the next one.
 - Gap: a time range that the archive does not cover, for one queue or for all.
 
-See ``docs/guides/backups.md`` for the guarantees and ``docs/decisions/0040-archives.md`` for the format and
-rationale.
+See ``docs/guides/backups.md`` for the guarantees and ``docs/design/recovery.md#archive`` for the rationale.
 """

@@ -16,7 +16,10 @@ RELEASE = "1.0.0"
 """The release's version number, which is defined only here. The package build reads it too."""
 
 ENGINE_VARIABLE = "MQCONSOLE_ENGINE"
-"""The environment variable that names a build to import this package's modules from. See decision 0171."""
+"""The environment variable that names a build to import this package's modules from.
+
+See docs/design/performance.md#compiled-engine.
+"""
 
 if _build := os.environ.get("MQCONSOLE_ENGINE"):
     # The descriptor stays open: a build is not deleted while a process can still import from it.

@@ -1,7 +1,9 @@
-"""The versions of the cluster format: the messages between processes, and the stored data (decision 0138).
+"""The versions of the cluster format: the messages between processes, and the stored data.
 
 A cluster uses one version at a time (``Peers.format``). It raises the version once all nodes support a newer one.
 Until then, each node can be downgraded. docs/internals/formats.md describes how to change a format.
+
+See docs/design/storage.md#formats.
 """
 
 from typing import Final

@@ -1,4 +1,4 @@
-"""The memory and the threads that all ports of the process share. See docs/decisions/0120-http-api-budget.md."""
+"""The memory and the threads that all ports of the process share. See docs/design/protocols.md#management-api."""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""Runs ``rabbitmqctl stop_app``, ``reset``, ``join_cluster`` and ``start_app`` in a container (decision 0141).
+"""Runs ``rabbitmqctl stop_app``, ``reset``, ``join_cluster`` and ``start_app`` in a container.
 
 As in RabbitMQ, the *app* is everything except the server's own process: the nodes, the HTTP API and the console.
 Entry points repeat these commands at every start, on all machines at once. So the commands never delete messages,
 and they do not change the data of a machine that shares a cluster with others.
+
+See docs/design/deployment.md#cluster-formation.
 """
 
 from __future__ import annotations

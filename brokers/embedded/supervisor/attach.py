@@ -1,7 +1,9 @@
-"""Attaches a home without nodes to a cluster, with ``MQ_PEERS`` and the join secret (decision 0096).
+"""Attaches a home without nodes to a cluster, with ``MQ_PEERS`` and the join secret.
 
 An attached home holds the members, their pinned certificates, and the console's own credentials. With these,
 ``ControlClient.from_config`` works as it does on a member. All of it can be fetched again at any time.
+
+See docs/design/deployment.md#attached-consoles.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """``python -m brokers.embedded.supervisor.engine_builder``: compile the checkout's engine, unless it is current.
 
 It prints the build's directory (``make compile``). With ``--background``, it runs at idle priority and prints one
-line for the operator. See decision 0171.
+line for the operator. See docs/design/performance.md#compiled-engine.
 """
 
 from __future__ import annotations

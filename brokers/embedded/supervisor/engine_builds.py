@@ -1,7 +1,9 @@
-"""The compiled builds of a checkout's engine, and the choice of the build that a node runs. See decision 0171.
+"""The compiled builds of a checkout's engine, and the choice of the build that a node runs.
 
 A build is a copy of the engine's sources with their extension modules. Its name is a hash of everything that
 the compiler reads, so an edited checkout finds no build instead of an outdated one.
+
+See docs/design/performance.md#compiled-engine.
 """
 
 from __future__ import annotations

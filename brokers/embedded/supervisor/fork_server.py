@@ -1,7 +1,9 @@
-"""Fork supervised Python processes from one that has already imported their modules (docs/decisions/0097).
+"""Fork supervised Python processes from one that has already imported their modules.
 
 The processes share the memory of those modules and start without importing them. The server forks twice, and the
 supervisor adopts the orphan. It therefore supervises the process like any other child, even if the server exits.
+
+See docs/design/deployment.md#console-processes.
 """
 
 from __future__ import annotations

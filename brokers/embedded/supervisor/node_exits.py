@@ -1,4 +1,7 @@
-"""Records why a node's process ended, and reports it to the nodes of the other machines (decision 0104)."""
+"""Records why a node's process ended, and reports it to the nodes of the other machines.
+
+See docs/design/monitoring.md#statistics-of-the-broker.
+"""
 
 from __future__ import annotations
 

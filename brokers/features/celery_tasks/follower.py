@@ -1,4 +1,4 @@
-"""Follows the task events of each virtual host in the collector. See docs/decisions/0168-tasks-from-messages.md.
+"""Follows the task events of each virtual host in the collector. See docs/design/messages.md#celery-tasks.
 
 A batch stores its copies, then its outcomes, and then its checkpoint. After an interruption it is read again, and
 each of these steps recognizes what it has stored before.

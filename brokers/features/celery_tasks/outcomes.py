@@ -1,4 +1,4 @@
-"""The outcomes of runs, and the stream that stores them. See docs/decisions/0168-tasks-from-messages.md."""
+"""The outcomes of runs, and the stream that stores them. See docs/design/messages.md#celery-tasks."""
 
 from __future__ import annotations
 

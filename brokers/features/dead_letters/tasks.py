@@ -1,4 +1,4 @@
-"""The rules for redriving and editing Celery tasks. See docs/decisions/0168-tasks-from-messages.md."""
+"""The rules for redriving and editing Celery tasks. See docs/design/messages.md#celery-tasks."""
 
 from __future__ import annotations
 

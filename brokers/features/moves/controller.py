@@ -1,8 +1,8 @@
-"""Decides what the shovels of a move, a migration or a conversion do next (decision 0161).
+"""Decides what the shovels of a move, a migration or a conversion do next (docs/design/operations.md#transfers).
 
 ``decide`` is a pure function from a state and an observation to a new state and actions. It reads no clock and no
-broker, and changes none of its arguments. ``driver`` does the I/O. ``docs/internals/transfers.md`` lists the
-safeguards.
+broker, and changes none of its arguments. ``driver`` does the I/O. ``docs/design/operations.md#transfers`` lists
+the main safeguards.
 """
 
 from __future__ import annotations
@@ -314,7 +314,10 @@ def _check_orphan(route: Route, now: float) -> None:
 
 
 def _hold_delayed(rules: Rules, phase: Phase, route: Route) -> None:
-    """Keep the messages that may wait for their TTL on the old side (decision 0154), and report when that ends."""
+    """Keep the messages that may wait for their TTL on the old side, and report when that ends.
+
+    See docs/design/operations.md#transfers.
+    """
     queue = route.queue
     history = route.history
     previous = history.release

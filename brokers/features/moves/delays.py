@@ -1,6 +1,8 @@
-"""The rule for messages that wait for their TTL, which a transfer would start again (decision 0154).
+"""The rule for messages that wait for their TTL, which a transfer would start again.
 
 They stay on the source, and move after it has dead-lettered them. An operation that cannot wait refuses.
+
+See docs/design/operations.md#transfers.
 """
 
 from __future__ import annotations

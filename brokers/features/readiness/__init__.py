@@ -1,1 +1,1 @@
-"""Recovery readiness: the effect that each kind of failure would have now (decision 0125)."""
+"""Recovery readiness: the effect that each kind of failure would have now (docs/design/recovery.md#readiness)."""

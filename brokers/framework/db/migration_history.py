@@ -1,4 +1,4 @@
-"""Detect a console database from before the migrations were reset (docs/decisions/0112-migration-reset.md)."""
+"""Detect a console database from before the migrations were reset (docs/design/storage.md#formats)."""
 
 from __future__ import annotations
 

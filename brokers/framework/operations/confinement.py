@@ -1,7 +1,9 @@
-"""Restricts the messages that an operation writes to the queues in the user's role (decision 0083).
+"""Restricts the messages that an operation writes to the queues in the user's role.
 
 An operation is *confined* if its user may not operate the entire cluster. It runs with an adapter that writes only
 to the queues that the operation declared, and that lets no message name another destination.
+
+See docs/design/operations.md#authorization.
 """
 
 from __future__ import annotations

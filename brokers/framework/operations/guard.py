@@ -1,4 +1,7 @@
-"""Checks the authority for an operation's effects when it starts and whenever it continues (decision 0147)."""
+"""Checks the authority for an operation's effects when it starts and whenever it continues.
+
+See docs/design/operations.md#effects.
+"""
 
 from __future__ import annotations
 

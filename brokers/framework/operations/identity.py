@@ -1,4 +1,4 @@
-"""Detects that a cluster's data or the console's database was replaced (decision 0148)."""
+"""Detects that a cluster's data or the console's database was replaced (docs/design/recovery.md#identities)."""
 
 from __future__ import annotations
 

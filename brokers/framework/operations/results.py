@@ -1,4 +1,4 @@
-"""The base classes of the operations' result and cursor models (decision 0160).
+"""The base classes of the operations' result and cursor models (docs/design/operations.md#one-definition).
 
 Field names are keys of ``Operation.result`` and ``Operation.cursor``, and the API returns a result as it is stored.
 Other releases read and write the same rows, so a field cannot be renamed, and a new field needs a default.

@@ -1,4 +1,4 @@
-"""Describes and compares the lifetime and the durability of stored messages (decision 0163).
+"""Describes and compares the lifetime and the durability of stored messages (docs/design/operations.md#effects).
 
 An operation that makes the storage worse can destroy messages as surely as a purge. This module does no I/O.
 """

@@ -2,7 +2,7 @@
 
 Operations and views declare the resources that they read from, write to and administer (``Access``). ``authorize``
 checks such a declaration against the roles of a ``Principal``. Pages, live updates, the API, commands, dry runs,
-stored results and downloads all go through it. See docs/decisions/0083-authorization.md.
+stored results and downloads all go through it. See docs/design/operations.md#authorization.
 """
 
 from __future__ import annotations

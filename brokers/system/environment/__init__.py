@@ -1,7 +1,8 @@
 """The schema of all environment variables. ``env.MQ_NODES`` reads and validates the current value.
 
 Each class is a table in docs/reference/configuration.md, and each docstring describes the variables above it.
-Every process imports this package, so it uses only light modules of the standard library. See decision 0114.
+Every process imports this package, so it uses only light modules of the standard library.
+See docs/design/deployment.md#packaging-and-settings.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Replaces sensitive values in text, JSON and AMQP tables. See docs/decisions/0126-masking.md.
+"""Replaces sensitive values in text, JSON and AMQP tables. See docs/design/messages.md#masking.
 
 All input is untrusted, so masking takes linear time: no pattern backtracks into a run of characters, or fails
 again from each position within one. In case of doubt, too much is masked.

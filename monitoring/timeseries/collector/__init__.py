@@ -1,1 +1,1 @@
-"""The collector: a service that stores the metrics of all clusters (docs/decisions/0070-collector.md)."""
+"""The collector: a service that stores the metrics of all clusters (docs/design/monitoring.md#stored-metrics)."""

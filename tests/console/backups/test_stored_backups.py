@@ -1,4 +1,7 @@
-"""A backup and an archive that cluster format 10 wrote stay restorable (decision 0111). Never regenerate them."""
+"""A backup and an archive that cluster format 10 wrote stay restorable. Never regenerate them.
+
+See docs/design/storage.md#formats.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Checks that queue leaders follow their publishers, and that the clients do not notice. See decision 0142."""
+"""Checks that queue leaders follow their publishers, and that the clients do not notice.
+
+See docs/design/replication.md#leader-placement.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Sends ``stop_app``, ``reset``, ``join_cluster`` and ``start_app`` to a container's supervisor (decision 0141).
+"""Sends ``stop_app``, ``reset``, ``join_cluster`` and ``start_app`` to a container's supervisor.
 
 The supervisor serves them, because it outlives the node. Like Erlang's port mapper, whose port it uses, it also
 reports the node's cluster port to a client that knows only the host.
+
+See docs/design/deployment.md#cluster-formation.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The keys that ``attach`` issues to consoles without nodes and to ``rabbitmqctl -n`` (decision 0148)."""
+"""The keys that ``attach`` issues to consoles without nodes and to ``rabbitmqctl -n``.
+
+See docs/design/deployment.md#attached-consoles.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The criteria with which a node narrows a masked search. See docs/decisions/0167-search-signs.md."""
+"""The criteria with which a node narrows a masked search. See docs/design/messages.md#masking."""
 
 from __future__ import annotations
 

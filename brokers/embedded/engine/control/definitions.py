@@ -2,7 +2,7 @@
 
 ``SECTIONS`` declares each section once. ``Item`` applies that declaration to one JSON object, and is the only
 code that knows the variants which RabbitMQ's releases and handwritten files use. It accepts any values: the control
-method that creates an item validates them. See decision 0115.
+method that creates an item validates them. See docs/design/protocols.md#rabbitmqs-identity.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ _MASSTRANSIT = "MT-Fault-Message"
 _NSERVICEBUS = "NServiceBus.FailedQ"
 _SPRING = "x-original-exchange"
 TASK_FAILURE_HEADER: Final = "x-task-failure"
-"""A table that describes the failure of a Celery task. See docs/decisions/0168-tasks-from-messages.md."""
+"""A table that describes the failure of a Celery task. See docs/design/messages.md#celery-tasks."""
 ENCODED_MARKERS: Final = tuple(
     bytes([len(name)]) + name.encode() + tag
     for name, tag in (

@@ -1,4 +1,4 @@
-"""The identifiers by which a message can be looked up. See docs/decisions/0166-identifier-index.md."""
+"""The identifiers by which a message can be looked up. See docs/design/messages.md#identifier-index."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Why a message left its queue (its *outcome*), and where it went (its *disposition*). See decision 0165."""
+"""Why a message left its queue (its *outcome*), and where it went (its *disposition*).
+
+See docs/design/queues.md#delivery-journal.
+"""
 
 from __future__ import annotations
 

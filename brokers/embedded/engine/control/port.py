@@ -1,4 +1,4 @@
-"""The cluster port, which peer connections and control clients share (decision 0093).
+"""The cluster port, which peer connections and control clients share (docs/design/protocols.md#control-api).
 
 The server speaks first, so it sends one challenge for all roles. The client's answer names its role, and the
 connection is then passed to the protocol of that role, which verifies the answer.

@@ -1,9 +1,11 @@
-"""Records who uses a node's memory, disk space and sockets, and how much more each owner may use (decision 0135).
+"""Records who uses a node's memory, disk space and sockets, and how much more each owner may use.
 
 A virtual host may use a multiple of the capacity that is still free, and an owner a multiple of the room that its
 virtual host has left. These are the dynamic thresholds of Choudhury and Hahne, "Dynamic Queue Length Thresholds for
 Shared-Memory Packet Switches" (1998). The largest owner reaches its share first, some room always remains for
 smaller ones, and a single owner can use most of the capacity. No check depends on the number of owners.
+
+See docs/design/scheduling.md#shares.
 """
 
 from __future__ import annotations

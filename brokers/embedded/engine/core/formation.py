@@ -1,4 +1,4 @@
-"""Decides how the machines in ``MQ_PEERS`` form exactly one cluster (decision 0095).
+"""Decides how the machines in ``MQ_PEERS`` form exactly one cluster (docs/design/deployment.md#cluster-formation).
 
 Each machine repeatedly asks all peers for their state, passes the answers to ``decide``, and completes the returned
 action before it asks again. A machine is identified by its certificate, so one that lost its volume is a new one.

@@ -1,4 +1,7 @@
-"""Histograms of latencies (in seconds) and message sizes (in bytes). See decision 0123."""
+"""Histograms of latencies (in seconds) and message sizes (in bytes).
+
+See docs/design/monitoring.md#statistics-of-the-broker.
+"""
 
 from __future__ import annotations
 

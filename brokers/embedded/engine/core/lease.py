@@ -16,7 +16,7 @@ A node whose metadata log has entries that stay uncommitted (*undecided*) issues
 wait for them like for any other grant, so they prove the same. They permit deliveries but no routing, so
 consumers can drain queues while disks are stalled.
 
-This module does no I/O. See docs/decisions/0082-partitions.md.
+This module does no I/O. See docs/design/partitions.md#topology-lease.
 """
 
 from __future__ import annotations

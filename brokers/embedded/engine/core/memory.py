@@ -1,4 +1,4 @@
-"""Derives the sizes of a node's caches and buffers from its memory limit (decision 0108).
+"""Derives the sizes of a node's caches and buffers from its memory limit (docs/design/scheduling.md#memory).
 
 Each size is defined next to its cache or buffer, for a node with at least ``FULL_SIZE_LIMIT_BYTES``, and is scaled
 down for a smaller node. A *cache* holds data that can be read or computed again, so it also shrinks while memory

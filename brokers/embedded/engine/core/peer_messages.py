@@ -1,7 +1,9 @@
-"""The base class and the encoding of Raft and queue protocol messages. See decision 0131.
+"""The base class and the encoding of Raft and queue protocol messages.
 
 A message is a MessagePack array of its type's tag and its fields. A *batch* is an array of messages, and is sent as
 one frame, so the receiver decodes the messages of all groups with one call.
+
+See docs/design/performance.md#many-busy-queues.
 """
 
 from __future__ import annotations

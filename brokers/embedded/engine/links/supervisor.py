@@ -1,4 +1,4 @@
-"""Runs each link on exactly one node (decision 0132).
+"""Runs each link on exactly one node (docs/design/protocols.md#shovels-and-federation).
 
 A process claims a link with a compare-and-set in the metadata. The commit returns only after every other node has
 applied it or has lost its topology lease, and a link publishes only under that lease.

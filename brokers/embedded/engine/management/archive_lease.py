@@ -1,7 +1,9 @@
-"""Stores the archive's settings, and lets one of the machines' archivers write it (decision 0122).
+"""Stores the archive's settings, and lets one of the machines' archivers write it.
 
 Only a change of the writer is committed. Heartbeats stay in the memory of the metadata leader, because each
 metadata entry makes the archiver read the definitions again.
+
+See docs/design/recovery.md#archive.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Serves consoles that run on a machine without nodes (``mqconsole console run``, decision 0096)."""
+"""Serves consoles that run on a machine without nodes (``mqconsole console run``).
+
+See docs/design/deployment.md#attached-consoles.
+"""
 
 from __future__ import annotations
 

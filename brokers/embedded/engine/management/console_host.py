@@ -4,7 +4,7 @@ Two consoles with separate SQLite databases would take each other's tasks and wr
 record is a tag of the reserved virtual host, so it is replicated.
 
 The record includes the console's *fencing token*, which is new for every claim. ``ConsoleTokens`` refuses calls
-of a console with another token (decision 0108).
+of a console with another token (docs/design/deployment.md#attached-consoles).
 """
 
 from __future__ import annotations

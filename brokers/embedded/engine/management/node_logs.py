@@ -1,4 +1,4 @@
-"""Control API methods for the logs of nodes (decision 0104)."""
+"""Control API methods for the logs of nodes (docs/design/monitoring.md#statistics-of-the-broker)."""
 
 from __future__ import annotations
 

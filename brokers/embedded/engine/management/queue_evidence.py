@@ -1,6 +1,8 @@
-"""Samples a queue's oldest and newest messages for its diagnosis (decision 0150).
+"""Samples a queue's oldest and newest messages for its diagnosis.
 
 Sampling is part of building a queue's statistics, so it adds nothing to the path of a message.
+
+See docs/design/monitoring.md#statistics-of-the-broker.
 """
 
 from __future__ import annotations

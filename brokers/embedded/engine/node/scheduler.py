@@ -1,9 +1,10 @@
 """Runs the work of a node's components: in turns when there is any, on ticks, and at deadlines.
 
-A component registers its own work here, so the node's loop has no list of components. See decision 0117.
+A component registers its own work here, so the node's loop has no list of components.
 A *full tick* runs all of that work. It happens with each heartbeat, and up to every ``TICK_S`` on a busy node.
-In between, the node sleeps until a component's deadline, and then runs only the work that is due (decision 0155).
-The deadlines are stored, and most components report a change, so a turn need not ask them all (decision 0173).
+In between, the node sleeps until a component's deadline, and then runs only the work that is due.
+The deadlines are stored, and most components report a change, so a turn need not ask them all.
+See docs/design/scheduling.md#event-loop-scheduling.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Freeing a whole segment can block the device for tens of milliseconds, whichever thread does it. A deleted file
 therefore stays open and is truncated step by step. It has no name, so recovery never sees it, and the kernel
-frees the rest when the process ends. See docs/decisions/0130-latency-spikes-and-topology-changes.md.
+frees the rest when the process ends. See docs/design/storage.md#log-reclamation.
 """
 
 from __future__ import annotations

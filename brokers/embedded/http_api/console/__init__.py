@@ -1,1 +1,1 @@
-"""The reverse proxy that serves the console on the management port (docs/decisions/0093)."""
+"""The reverse proxy that serves the console on the management port (docs/design/protocols.md#management-api)."""

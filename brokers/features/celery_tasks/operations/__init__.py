@@ -1,1 +1,1 @@
-"""The operations on Celery tasks. See docs/decisions/0168-tasks-from-messages.md."""
+"""The operations on Celery tasks. See docs/design/messages.md#celery-tasks."""

@@ -1,4 +1,7 @@
-"""Counts the messages of a replay that were already redriven or replayed. See decision 0165."""
+"""Counts the messages of a replay that were already redriven or replayed.
+
+See docs/design/queues.md#delivery-journal.
+"""
 
 from __future__ import annotations
 

@@ -90,10 +90,12 @@ class RequiredLogin(Struct):
 
 
 class Runner(Struct, frozen=True):
-    """The process that runs an operation. Each of its successors has a higher ``term``. See decision 0162.
+    """The process that runs an operation. Each of its successors has a higher ``term``.
 
     ``operation`` identifies the operation and the source of its messages. ``term`` and ``started``, the operation's
     creation, are Unix times in nanoseconds.
+
+    See docs/design/operations.md#runners.
     """
 
     SINCE_FORMAT: ClassVar[int] = 19

@@ -587,7 +587,7 @@ class Channel:
         """Set the prefetch count of new consumers, and for py-amqp also of running ones. 0 means unlimited.
 
         A Celery worker raises the count for each ETA task that it holds, and stalls if that has no effect. It
-        uses the global prefetch for this only before RabbitMQ 4.0 (docs/decisions/0030-presented-as-rabbitmq.md).
+        uses the global prefetch for this only before RabbitMQ 4.0 (docs/design/protocols.md#rabbitmqs-identity).
         """
         self.prefetch = limit
         if self.connection.client_properties.get("product") == CELERY_CLIENT:

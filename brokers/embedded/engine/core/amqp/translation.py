@@ -1,7 +1,7 @@
 """Connections of other protocols, which a *front end* translates to the operations of one AMQP channel.
 
 They are ordinary ``Connection`` objects to the node, so logins, limits, alarms, permission reviews, timeouts,
-events and listings need no second implementation. See decision 0133.
+events and listings need no second implementation. See docs/design/protocols.md#mqtt-and-stomp.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""Decides when a link publishes, retries and acknowledges each message (decision 0132).
+"""Decides when a link publishes, retries and acknowledges each message.
 
 A refused message is retried from memory. It is never requeued, which would use up the source's delivery limit.
+
+See docs/design/protocols.md#shovels-and-federation.
 """
 
 from __future__ import annotations

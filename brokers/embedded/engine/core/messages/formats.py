@@ -1,4 +1,4 @@
-"""The format tag of stored messages (decision 0111).
+"""The format tag of stored messages (docs/design/storage.md#formats).
 
 A stored message is a route, a header and a body. The first two bytes of the header are the tag, which says how
 the rest of the header is encoded. The tag therefore stays with the message in logs, deliveries and backups.

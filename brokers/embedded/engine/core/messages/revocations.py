@@ -1,7 +1,9 @@
-"""Celery's revocations, as far as a queue that holds scheduled tasks must know them. See decision 0170.
+"""Celery's revocations, as far as a queue that holds scheduled tasks must know them.
 
 A *revocation key* is a 64-bit hash of a task ID, or of a stamp's name and value. A broadcast on Celery's control
 exchange has some keys, and it revokes each task that has one of them.
+
+See docs/design/queues.md#scheduled-messages.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Samples passing messages for a live tail, within fixed limits of memory and CPU time.
 
 ``Sampler`` runs on the publish path and only keeps references to the newest messages. ``select`` applies the search
-later, outside that path. See docs/decisions/0102-live-tail.md.
+later, outside that path. See docs/design/messages.md#live-tails.
 """
 
 from __future__ import annotations

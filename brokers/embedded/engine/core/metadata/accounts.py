@@ -1,4 +1,7 @@
-"""Users who have logged in through the HTTP backend, or through two different backends (decision 0128)."""
+"""Users who have logged in through the HTTP backend, or through two different backends.
+
+See docs/design/protocols.md#authentication-backends.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The replicated record of a cluster's role in a pair of sites. See docs/decisions/0121-standby-site.md."""
+"""The replicated record of a cluster's role in a pair of sites. See docs/design/recovery.md#standby-site."""
 
 from __future__ import annotations
 

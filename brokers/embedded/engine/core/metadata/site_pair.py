@@ -1,4 +1,4 @@
-"""All role transitions of a site, which return the fields to change. See docs/decisions/0121-standby-site.md.
+"""All role transitions of a site, which return the fields to change. See docs/design/recovery.md#standby-site.
 
 Invariants, which tests/sim/site_model.py checks exhaustively:
 

@@ -1,7 +1,7 @@
 """Selects the deliveries of a queue in which each message has a *recipient*. Held only in the leader's memory.
 
 Thousands of MQTT sessions share such a queue, and so one Raft group. A consumer gets only the messages of its
-recipient, in order. See decision 0133.
+recipient, in order. See docs/design/protocols.md#mqtt-and-stomp.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The order of a topic's retained messages. See decision 0133.
+"""The order of a topic's retained messages. See docs/design/protocols.md#mqtt-and-stomp.
 
 The queue of the retained messages keeps the value that ``Version.replaces`` selects. Subscribers get their messages
 through other queues, possibly in another order. If a session may have ended with another value, its queue's leader

@@ -1,7 +1,9 @@
-"""The replicated state of a queue with ``x-due-header``, and the log entry that changes it. See decision 0170.
+"""The replicated state of a queue with ``x-due-header``, and the log entry that changes it.
 
 Only the leader reads the headers. It records the due times here, so that the next leader need not read the
 messages again. Whether a message is still withheld is not replicated: each leader decides that by its clock.
+
+See docs/design/queues.md#scheduled-messages.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Encoding of the entries in a queue's replicated log, and of the messages in them.
 
-``docs/internals/broker.md`` specifies the layout. A publish entry holds a whole batch, which amortizes consensus
+``docs/internals/formats.md`` specifies the layout. A publish entry holds a whole batch, which amortizes consensus
 and disk costs. A table of end offsets gives random access to its messages.
 """
 

@@ -1,7 +1,7 @@
 """The dispatch gate: decides how many messages a queue's leader may deliver. ``Dispatcher`` decides which.
 
 It combines the pause, the circuit breaker and the rate limit, and the strictest applies. A change takes effect at
-once on the leader, and is then committed as a ``GateRecord``. See docs/decisions/0100-dispatch-gate.md.
+once on the leader, and is then committed as a ``GateRecord``. See docs/design/queues.md#dispatch-gate.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Every replica keeps this index, so that a new leader can find deliverable messages without reading the backlog. It
 is derived from the log and the queue's settings, and is neither replicated nor stored in snapshots. After a restart
-or a policy change, ``read_next_entry`` rebuilds it in the background. See docs/decisions/0101.
+or a policy change, ``read_next_entry`` rebuilds it in the background. See docs/design/queues.md#message-groups.
 """
 
 from __future__ import annotations

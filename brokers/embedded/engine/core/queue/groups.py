@@ -2,7 +2,7 @@
 
 The *head* of a group is its oldest message that is neither settled nor awaiting dead-lettering, according to the
 committed log. Only heads are delivered. Every leader therefore agrees on the head, and no message is delivered
-again after its successor. See docs/decisions/0101.
+again after its successor. See docs/design/queues.md#message-groups.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Fences the runners of operations at the queue that stores their messages (decision 0162).
+"""Fences the runners of operations at the queue that stores their messages (docs/design/operations.md#runners).
 
 A *runner* publishes on an operator's behalf, such as the node of a replay. It first *registers* its term with the
 queue. The queue then rejects the batches of earlier terms, as a Raft follower rejects a deposed leader, and

@@ -3,7 +3,7 @@
 Deliveries are not replicated. The log only bounds them: a leader delivers below the committed watermark, and to the
 committed *consumer nodes*. If one of those nodes does not report to a new leader, each unclaimed message below the
 watermark is *in doubt*. It counts as unacked until that node reports or is lost, or it is about to expire.
-See decision 0145.
+See docs/design/partitions.md#silent-nodes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Scheduled messages at a queue's leader: reading due times, releasing messages, and applying revocations.
 
 The leader withholds a message as soon as it has read its header, and records the due time shortly afterward. A new
-leader reads the few messages beyond ``DueTimes.examined_end`` again. See decision 0170.
+leader reads the few messages beyond ``DueTimes.examined_end`` again. See docs/design/queues.md#scheduled-messages.
 """
 
 from __future__ import annotations

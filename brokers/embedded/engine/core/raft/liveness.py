@@ -5,7 +5,7 @@ missed, each heartbeat carries a digest of the groups that its sender leads. A r
 differs twice in a row requests the full list.
 
 A silent peer has failed after ``Settings.failure_timeout``, or later if this node is overloaded. Its appends count
-as heartbeats. See docs/decisions/0155-idle-nodes-sleep.md.
+as heartbeats. See docs/design/scheduling.md#event-loop-scheduling.
 """
 
 from __future__ import annotations

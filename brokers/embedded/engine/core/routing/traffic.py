@@ -1,7 +1,8 @@
 """Counts the messages that clients publish through this node, by exchange and by publisher.
 
 The counters are looked up when a route is resolved, and the cached target increments them directly. Rates, expiry
-and all other bookkeeping happen in ``PublishTraffic.sample``. See docs/decisions/0103-exchange-statistics.md.
+and all other bookkeeping happen in ``PublishTraffic.sample``.
+See docs/design/monitoring.md#statistics-of-the-broker.
 """
 
 from __future__ import annotations

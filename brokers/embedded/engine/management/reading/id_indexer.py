@@ -1,4 +1,7 @@
-"""Builds the identifier index of each log segment in the background. See decision 0166."""
+"""Builds the identifier index of each log segment in the background.
+
+See docs/design/messages.md#identifier-index.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""Gradually moves queue leaders to the nodes of their publishers, and keeps them balanced. See decision 0142.
+"""Gradually moves queue leaders to the nodes of their publishers, and keeps them balanced.
 
 Each leader's node samples the traffic, and announces the preferred nodes of its busy queues to all nodes.
+
+See docs/design/replication.md#leader-placement.
 """
 
 from __future__ import annotations

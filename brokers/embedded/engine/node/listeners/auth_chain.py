@@ -1,4 +1,7 @@
-"""Logins and permissions with the backends of ``MQ_AUTH_BACKENDS``. See decision 0128."""
+"""Logins and permissions with the backends of ``MQ_AUTH_BACKENDS``.
+
+See docs/design/protocols.md#authentication-backends.
+"""
 
 from __future__ import annotations
 

@@ -180,7 +180,7 @@ class NodeBroker:
             local.me.name, self._metadata, queues.proxy, connections, self.slice, scheduler.wake, clock.now
         )
         self._properties: dict[str, object] = {
-            "product": "RabbitMQ",  # why: docs/decisions/0030-presented-as-rabbitmq.md
+            "product": "RabbitMQ",  # why: docs/design/protocols.md#rabbitmqs-identity
             "version": RABBITMQ_VERSION,
             **PRODUCT_FIELDS,
             "platform": f"mqconsole {__version__} (Python)",

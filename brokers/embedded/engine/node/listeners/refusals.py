@@ -1,4 +1,7 @@
-"""Counts and logs the requests that a node refuses and the clients that it closes. See decision 0151."""
+"""Counts and logs the requests that a node refuses and the clients that it closes.
+
+See docs/design/scheduling.md#refusals.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 The result is the same as if the clients had waited for the deletion: a declaration or a consumer gets a new queue
 with the same bindings, and a confirmed message goes to the next queue of that name.
-See docs/decisions/0157-unavailable-nodes.md.
+See docs/design/partitions.md#unavailable-nodes.
 """
 
 from __future__ import annotations

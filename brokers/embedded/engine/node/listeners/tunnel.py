@@ -1,6 +1,8 @@
-"""Accepts the AMQP connections of attached consoles on the cluster port, inside its TLS (decision 0096).
+"""Accepts the AMQP connections of attached consoles on the cluster port, inside its TLS.
 
 After the handshake, the connection carries plain AMQP. Only the console's own user can log in on it.
+
+See docs/design/deployment.md#attached-consoles.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""Lets a shovel or federation link retry rejected publishes without reordering or multiplying them (decision 0132).
+"""Lets a shovel or federation link retry rejected publishes without reordering or multiplying them.
 
 A client asks for this with a client property. After a queue has rejected one of a channel's publishes, all later
 ones are rejected too, until the client repeats ``confirm.select``. The client then publishes them again, in order,
 and each goes only to the queues that have not stored it.
+
+See docs/design/protocols.md#shovels-and-federation.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ class QueueRegistry:
         """Return a queue's settings if they reflect every acknowledged metadata change, or else None.
 
         While this returns None, the queue's leader is not started, receives nothing and does not run, and no
-        history or replica of the queue is removed. See docs/decisions/0107-current-settings.md.
+        history or replica of the queue is removed. See docs/design/partitions.md#current-settings.
         """
         return None if self.has_outdated_settings(group) else self.settings(group)
 

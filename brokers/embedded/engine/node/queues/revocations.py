@@ -1,7 +1,7 @@
 """Passes the revocations on Celery's control exchanges to the queues that hold scheduled tasks.
 
 The node that routes a broadcast sends its keys to the leader of each such queue in the virtual host, until that
-queue has committed them. Neither a worker nor the console takes part. See decision 0170.
+queue has committed them. Neither a worker nor the console takes part. See docs/design/queues.md#scheduled-messages.
 """
 
 from __future__ import annotations
