@@ -31,7 +31,7 @@ CODE_BLOCK: Final = re.compile(r"```(?:sh|console)\n(.*?)```", re.DOTALL)
 SOURCE_PATH: Final = re.compile(
     r"`((?:brokers|deploy|monitoring|mqconsole|static|templates|tests)/[a-z_/.-]+)`"
 )
-PAGE_REFERENCE: Final = r"docs/[a-z/-]+\.md(#[a-z0-9-]+)?"
+PAGE_REFERENCE: Final = r"docs/[a-z0-9/-]+\.md(#[a-z0-9_-]+)?"
 HEADING: Final = re.compile(r"^#+ (.+)$", re.MULTILINE)
 EXTERNAL_ASSET: Final = re.compile(r'<(?:script|img|link)\b[^>]*\b(?:src|href)="(?:https?:)?//')
 
