@@ -89,7 +89,6 @@ docs: $(VENV)/.dev-installed
 # The demo runs for five minutes first, which fills the charts' default range.
 screenshots: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
 	$(BIN)/python -m tests.browser.screenshots --docs --out docs/img --settle 300
-	$(BIN)/python -m tests.browser.screenshots --readme --out docs/img
 
 $(BIN)/mqconsole: requirements/launcher.sh | $(VENV)/.run-installed
 	@sh requirements/launcher.sh $(VENV)

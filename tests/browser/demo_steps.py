@@ -1,4 +1,4 @@
-"""Browser steps that the demo's tests and the README's screenshots share."""
+"""Browser steps of the demo's tests."""
 
 from __future__ import annotations
 

@@ -13,19 +13,16 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from html import escape
 from pathlib import Path
 from typing import Final, Literal
 
-from playwright.sync_api import Browser, Error, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Error, expect, sync_playwright
 
-from tests.browser.conftest import ARGUMENTS, CHROMIUM, TIMEOUT_MS, Console, sign_in
-from tests.browser.demo_steps import confirm, open_overview
+from tests.browser.conftest import ARGUMENTS, CHROMIUM, Console, sign_in
 from tests.cluster.harness import Cluster
-from tests.cluster.stack import Stack
 
 WARM_UP_S: Final = 90.0
 """Traffic before the first screenshot, so that charts have data."""
@@ -111,7 +108,6 @@ DOCS_IMAGES: Final[Mapping[str, tuple[str, int]]] = {
     "topology.png": ("topology", 680),
 }
 """The images in docs/img, each with its key in ``PAGES`` and its height in pixels."""
-README_IMAGE_WIDTH: Final = 1200
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,49 +186,6 @@ def capture_docs_images(browser: Browser, console: Console, out: Path) -> None:
     page.close()
 
 
-def capture_readme_images(out: Path) -> None:
-    """Capture a replay, a restore and a failover. They need the full stack's worker and supervisor."""
-    command = (sys.executable, "-m", "mqconsole", "demo")
-    with (
-        tempfile.TemporaryDirectory() as home,
-        closing(Stack(Path(home) / "home", command, MQ_PROOF_SECONDS="3600")) as stack,
-        sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS) as browser,
-    ):
-        page = browser.new_page(color_scheme="light", timezone_id="UTC")
-        page.set_default_timeout(TIMEOUT_MS)
-        page.set_viewport_size({"width": README_IMAGE_WIDTH, "height": 820})
-        open_overview(page, stack)
-
-        page.get_by_role("button", name="Delete queue…").click()
-        confirm(page, "Delete")
-        expect(page.get_by_role("dialog")).to_be_hidden()
-        page.goto(stack.url)
-        page.get_by_role("link", name="Restore queue…").click()
-        confirm(page, "Restore")
-        _capture_result(page, out / "restore.png")
-
-        page.goto(f"{stack.url}/clusters/local/queues/demo/orders/history/?search=order%3D471*")
-        expect(page.locator(".message-row")).to_have_count(10)
-        page.locator(".bulk").get_by_role("button", name="Replay…").click()
-        expect(page.locator(".plan-preview li").first).to_be_visible()
-        page.screenshot(path=out / "replay.png", animations="disabled")
-
-        page.goto(stack.url)
-        page.get_by_role("link", name="Run drill…").click()
-        confirm(page, "Start drill")
-        _capture_result(page, out / "failover.png")
-
-
-def _capture_result(page: Page, path: Path) -> None:
-    """Wait until the confirmed operation has succeeded, and capture its page without the empty space below."""
-    expect(page.locator("#operation .notice.good")).to_be_visible()
-    page.reload()  # Dismisses the notification that the operation has started.
-    page.wait_for_timeout(2_000)  # The live connection opens after the page.
-    height = page.locator("#operation").evaluate("element => element.getBoundingClientRect().bottom + 24")
-    page.screenshot(path=path, clip={"x": 0, "y": 0, "width": README_IMAGE_WIDTH, "height": height})
-
-
 def _record_error(errors: list[str], error: Error) -> None:
     errors.append(str(error))
 
@@ -267,7 +220,6 @@ def main() -> int:
     )
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--docs", action="store_true", help="capture only the documentation's images")
-    parser.add_argument("--readme", action="store_true", help="capture only the README's three operations")
     parser.add_argument("--only", default="", help="comma-separated page names")
     parser.add_argument("--language", default="en", choices=("en", "zh-hans"))
     parser.add_argument(
@@ -275,9 +227,6 @@ def main() -> int:
     )
     options = parser.parse_args()
     options.out.mkdir(parents=True, exist_ok=True)
-    if options.readme:
-        capture_readme_images(options.out)
-        return 0
     only = {name for name in options.only.split(",") if name}
     problems = []
     with tempfile.TemporaryDirectory() as home, Cluster(Path(home) / "home") as cluster:
