@@ -101,7 +101,6 @@ def run(services: Mapping[str, Service]) -> None:
     stop = threading.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, lambda *_: stop.set())
-    start_trimming()
     with run_in_background(services):
         stop.wait()
 
@@ -115,6 +114,7 @@ def run_in_background(services: Mapping[str, Service]) -> Iterator[None]:
     app.loader.import_default_modules()
     app.finalize()
     import_module(settings.ROOT_URLCONF)  # Notifications contain links, and must not wait for this import.
+    start_trimming()
     threads = ServiceThreads(services)
     threads.start()
     threading.Thread(target=threads.run_watchdog, name="watchdog", daemon=True).start()
