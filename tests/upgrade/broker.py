@@ -80,6 +80,11 @@ def _check_queue(cluster: Cluster, channel: BlockingChannel, queue: dict[str, An
     if gate := queue.get("blocked_by"):
         assert channel.basic_get(name)[0] is None, f"{key} has lost its {gate}"
         cluster.control.call({"pause": "resume_queue", "breaker": "reset_breaker"}[gate], key)
+    if scheduled := queue.get("scheduled"):
+        cluster.wait_for(
+            lambda: cluster.queue(name, queue["vhost"]).get("scheduled") == scheduled,
+            f"{key} has {scheduled} scheduled messages",
+        )
     count = len(queue["deliveries"])
     if queue.get("is_stream"):
         stream = channel.consume(

@@ -13,6 +13,7 @@ import httpx
 import pika
 from django.core.management import call_command
 
+from tests.cluster import scheduled_tasks
 from tests.cluster.clients import connect
 from tests.cluster.harness import Cluster
 from tests.cluster.mqtt import Device
@@ -64,6 +65,7 @@ QUEUES: Final[dict[str, dict[str, Any]]] = {
     "paused": {},
     "rate-limited": {"x-delivery-rate": 1000},
     "breaker": {"x-breaker-threshold": 50, "x-breaker-window": 4, "x-breaker-backoff": str(DECADE_MS)},
+    "scheduled": {"x-due-header": "eta"},
     "bounded": {"x-max-length": 2},
     "purged": {},
     "deleted": {},
@@ -170,6 +172,7 @@ class Workload:
         self._use_queue_types()
         self._use_dead_letters_and_retries()
         self._use_traffic_control()
+        self._use_scheduled_tasks()
         self._use_removals()
 
     def _use_queue_types(self) -> None:
@@ -247,6 +250,21 @@ class Workload:
             publish("breaker", b"failure")
         self._settle("breaker", *["reject"] * 4)
         self._expect_queue("breaker", [publish("breaker", b"behind the breaker")], blocked_by="breaker")
+
+    def _use_scheduled_tasks(self) -> None:
+        def publish_task(task_id: str) -> Message:
+            headers = {"task": "send", "id": task_id, "eta": scheduled_tasks.ETA}
+            return self._publish("scheduled", task_id.encode(), headers=headers)
+
+        revoked = publish_task("revoked")
+        later = publish_task("later")
+        scheduled_tasks.revoke(self._cluster, "revoked", "scheduled", self._vhost)
+        scheduled_tasks.wait_for_counts(self._cluster, 1, 1, "scheduled", self._vhost)
+        revoked["properties"]["headers"] = {
+            "task": "send",
+            "id": "revoked",
+        }  # A revocation changes the others.
+        self._expect_queue("scheduled", [revoked, later], deliveries=["revoked"], scheduled=1)
 
     def _use_removals(self) -> None:
         publish = self._publish
