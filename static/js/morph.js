@@ -10,6 +10,7 @@
     for (const { name } of [...current.attributes]) {
       if (name === "open" && current.nodeName === "DETAILS") continue; // The user controls whether it is open.
       if (name === "style") continue; // Only scripts can set it: the Content Security Policy blocks inline styles.
+      if (name === "data-stacked") continue; // tables.js sets it.
       if (!incoming.hasAttribute(name)) current.removeAttribute(name);
     }
     for (const { name, value } of incoming.attributes) {

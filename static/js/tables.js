@@ -1,5 +1,6 @@
 // Column widths of tables. An empty column gives its width to the others, and live updates do not move the columns.
 // The browser still computes the widths: this script relaxes the minimum of empty columns and then pins the result.
+// On a phone, a table that is too wide is stacked instead: the cells of each row wrap, each below its heading.
 (() => {
   "use strict";
 
@@ -7,6 +8,7 @@
   const PLACEHOLDERS = new Set(["", "–"]);
   const MAX_SHORT_TEXT_LENGTH = 10;
   const RIGID_DEMAND = 1; // For content that is never truncated or wrapped, such as a number.
+  const phone = matchMedia("(max-width: 600px)");
   const layouts = new WeakMap(); // table -> { demands, containerWidth }
 
   // Return 0 for an empty cell, the text length for flexible content, and RIGID_DEMAND for any other content.
@@ -32,6 +34,19 @@
     table.style.removeProperty("--name-max-width");
   }
 
+  // Give each cell its heading as a CSS string. A hidden heading, such as "Actions", is not repeated.
+  function labelCells(headings, rows) {
+    headings.forEach((heading, column) => {
+      const visible = heading.cloneNode(true);
+      for (const extra of visible.querySelectorAll(".visually-hidden, .arrow, .meta")) extra.remove();
+      const label = visible.textContent.trim().replace(/\s+/g, " ");
+      for (const { cells } of rows) {
+        cells[column].style.setProperty("--label", label ? `"${CSS.escape(label)}"` : "");
+        cells[column].style.setProperty("--stacked-display", widthDemand(cells[column]) ? "" : "none");
+      }
+    });
+  }
+
   function fitColumns(table) {
     const headings = [...(table.tHead?.rows[0]?.cells ?? [])];
     if (!headings.length || headings.some(({ colSpan }) => colSpan > 1)) return;
@@ -39,6 +54,10 @@
     if (!previous) resizeObserver.observe(table.parentElement);
     // Rows with spanning cells, such as an empty state, belong to no column.
     const rows = [...table.tBodies].flatMap((body) => [...body.rows]).filter(({ cells }) => cells.length === headings.length);
+
+    const containerWidth = table.parentElement.clientWidth;
+    if (containerWidth !== previous?.containerWidth) table.removeAttribute("data-stacked");
+    else if (table.hasAttribute("data-stacked")) return labelCells(headings, rows);
 
     // Demands never decrease, so a value that comes and goes moves the columns only once.
     const earlierDemands = previous?.demands.length === headings.length ? previous.demands : [];
@@ -54,12 +73,18 @@
       }
     });
 
-    const containerWidth = table.parentElement.clientWidth;
     layouts.set(table, { demands, containerWidth });
     // Rigid content widens a pinned column when it has to, so only longer flexible content needs new widths.
     const hasLongerText = demands.some((demand, column) => demand > Math.max(earlierDemands[column], RIGID_DEMAND));
     if (containerWidth !== previous?.containerWidth || !earlierDemands.length || hasLongerText) unpinWidths(table, headings);
-    if (containerWidth > 0) pinWidths(table, headings);
+    if (containerWidth === 0) return;
+    if (phone.matches && table.offsetWidth > containerWidth + 1 && !table.matches(".matrix")) {
+      unpinWidths(table, headings);
+      labelCells(headings, rows);
+      table.setAttribute("data-stacked", "");
+    } else {
+      pinWidths(table, headings);
+    }
   }
 
   const fitAllTables = () => document.querySelectorAll("table.table:not(.messages)").forEach(fitColumns);
