@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
 from brokers.text.translatable import gettext as _
-from brokers.text.translatable import gettext_noop, join_texts
+from brokers.text.translatable import gettext_noop, join_texts, ngettext
 
 GapCause = Literal["compressed", "unconvertible", "abandoned", "unverified"]
 
@@ -73,7 +73,11 @@ def _describe_each_cause(gaps: Sequence[Gap]) -> Iterator[str]:
                 str(gap.first) if gap.end == gap.first + 1 else f"{gap.first}-{gap.end - 1}"
                 for gap in selected[:MAX_RANGES_IN_TEXT]
             ]
-            yield _("Unreadable messages: %(count)s (offsets %(offsets)s): %(reason)s.") % {
+            yield ngettext(
+                "%(count)s message is unreadable (offset %(offsets)s): %(reason)s.",
+                "%(count)s messages are unreadable (offsets %(offsets)s): %(reason)s.",
+                count_messages(selected),
+            ) % {
                 "count": f"{count_messages(selected):,}",
                 "offsets": ", ".join(ranges) + (", ..." if len(selected) > len(ranges) else ""),
                 "reason": _(reason),

@@ -27,3 +27,15 @@ def backups(count: int) -> str:
 
 def definitions(count: int) -> str:
     return format_plural("%(count)s definition", "%(count)s definitions", count)
+
+
+def leaders(count: int) -> str:
+    return format_plural("%(count)s leader", "%(count)s leaders", count)
+
+
+def connections(count: int) -> str:
+    return format_plural("%(count)s connection", "%(count)s connections", count)
+
+
+def nodes(count: int) -> str:
+    return format_plural("%(count)s node", "%(count)s nodes", count)

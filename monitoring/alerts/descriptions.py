@@ -112,7 +112,8 @@ def describe_problem(rule: Rule, subject: str, value: float | None) -> str:
     if default is not None and default.at_limit_message and value is not None and value < 1:
         return _(default.at_limit_message).format(subject=subject)
     if default is not None and (value is not None or "{value}" not in default.message):
-        return _(default.message).format(subject=subject, value=format_rule_value(rule, value))
+        message = default.singular_message if value == 1 and default.singular_message else default.message
+        return _(message).format(subject=subject, value=format_rule_value(rule, value))
     name = _(rule.name) if rule.builtin else rule.name
     label = f"{subject}: {name}" if subject else str(name)
     if value is None:

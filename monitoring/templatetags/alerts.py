@@ -19,7 +19,7 @@ from brokers.framework.live.state import State
 from brokers.framework.live.table import PAGE_SIZE
 from brokers.framework.live.watcher import get_state
 from brokers.models import Cluster
-from monitoring.alerts.descriptions import describe
+from monitoring.alerts.descriptions import describe, describe_end
 from monitoring.alerts.views import filters
 from monitoring.alerts.views.problem_list import ProblemList, list_problems
 from monitoring.alerts.views.rows import AlertRow, build_alert_url
@@ -56,6 +56,8 @@ MAX_TIMELINE_ENTRIES: Final = 12
 @register.filter
 def alert_text(alert: Alert) -> str:
     """Return the alert's text in the active language. The stored text is English."""
+    if alert.status == "recovering":
+        return describe_end(alert)  # The stored text repeats the status, which pages show as a badge.
     if (get_language() or "en").startswith("en"):
         return alert.text
     return describe(alert)

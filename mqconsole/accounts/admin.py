@@ -14,6 +14,7 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
+from django.utils.translation import ngettext
 
 from brokers.admin import ReadOnlyAdmin
 from mqconsole.accounts import user_management
@@ -154,7 +155,11 @@ class ConsoleUserAdmin(UserAdmin):
         for user in editable:
             user.revoke_credentials("signed out everywhere")
             self.log_change(request, user, "Signed out everywhere.")
-        messages.success(request, _("Signed out %(count)d users.") % {"count": len(editable)})
+        messages.success(
+            request,
+            ngettext("Signed out %(count)d user.", "Signed out %(count)d users.", len(editable))
+            % {"count": len(editable)},
+        )
 
     @admin.action(description=lazy("Reset password: create a one-time link"), permissions=["change"])
     def reset_password(self, request: HttpRequest, users: QuerySet[User]) -> HttpResponse:
@@ -176,7 +181,15 @@ class ConsoleUserAdmin(UserAdmin):
         for user in editable:
             user_management.reset_second_factor(request, user)
             self.log_change(request, user, "Second factor reset.")
-        messages.success(request, _("Reset the second factor of %(count)d users.") % {"count": len(editable)})
+        messages.success(
+            request,
+            ngettext(
+                "Reset the second factor of %(count)d user.",
+                "Reset the second factor of %(count)d users.",
+                len(editable),
+            )
+            % {"count": len(editable)},
+        )
 
     @staticmethod
     def _editable_users(request: HttpRequest, users: QuerySet[User]) -> list[User]:
@@ -238,7 +251,11 @@ class ApiTokenAdmin(ReadOnlyAdmin):
     def revoke(self, request: HttpRequest, tokens: QuerySet[ApiToken]) -> None:
         for token in tokens:
             token.revoke()
-        messages.success(request, _("Revoked %(count)d tokens.") % {"count": len(tokens)})
+        messages.success(
+            request,
+            ngettext("Revoked %(count)d token.", "Revoked %(count)d tokens.", len(tokens))
+            % {"count": len(tokens)},
+        )
 
     def has_revoke_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm("accounts.change_apitoken")

@@ -68,7 +68,7 @@ def test_loss_is_reported_and_all_other_messages_are_salvaged(tmp_path: Path) ->
         assert "Nothing was changed" in cluster("salvage", "orders")[1]
         status, output = cluster("salvage", "orders", "--yes")
         assert status == 0, output
-        assert "Messages salvaged: 19." in output, output
+        assert "Salvaged 19 messages and lost" in output, output
         until(lambda: cluster("health", "ready")[0] == 0, "the health check passes")
         with pika.BlockingConnection(address) as connection:
             channel = connection.channel()

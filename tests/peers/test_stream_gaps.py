@@ -126,7 +126,7 @@ def test_compressed_batches_make_a_backup_partial(
     assert operation.backup.messages == saved
     assert operation.backup.queues.get().gaps == [[*gap, "compressed"] for gap in gaps]
     [(first, end)] = gaps
-    assert f"{STREAM}: Unreadable messages: {end - first} (offsets {first}-{end - 1})" in operation.step
+    assert f"{STREAM}: {end - first} messages are unreadable (offsets {first}-{end - 1})" in operation.step
     assert not shop.row.complete_backups().exists()
 
 
@@ -204,7 +204,7 @@ def test_unconvertible_messages_are_named_and_all_others_saved(
     operation = back_up(shop, "orders")
     assert operation.state == Operation.State.PARTIAL
     assert operation.backup.messages == 5
-    assert "orders: Unreadable messages: 4 (offsets 0, 4-5, 8)" in operation.step
+    assert "orders: 4 messages are unreadable (offsets 0, 4-5, 8)" in operation.step
 
 
 def test_restoring_converted_amqp10_messages_is_a_risk(shop: Broker) -> None:

@@ -118,8 +118,8 @@ def _plan_lines(client: Client) -> Iterator[str]:
         queues = sorted({row.queue for row in client.consumers})
         queue_names = ", ".join(queues[:4]) + (" …" if len(queues) > 4 else "")
         yield format_plural(
-            "Its %(count)s consumer will be canceled: %(queues)s.",
-            "Its %(count)s consumers will be canceled: %(queues)s.",
+            "%(count)s consumer of %(queues)s will be canceled.",
+            "%(count)s consumers of %(queues)s will be canceled.",
             len(client.consumers),
             queues=queue_names,
         )

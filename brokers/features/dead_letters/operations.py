@@ -550,11 +550,13 @@ def plan_redrive(row: models.Cluster, cluster: Cluster, params: RedriveParameter
         )
     if (limit := params.stop_after) is not None and resolved.count > limit:
         lines.append(
-            _(
-                "The redrive starts with a small batch and stops if more than %s messages are "
-                "dead-lettered again, to this or another dead-letter queue."
+            format_plural(
+                "The redrive starts with a small batch and stops if more than %(count)s message is "
+                "dead-lettered again, to this or another dead-letter queue.",
+                "The redrive starts with a small batch and stops if more than %(count)s messages are "
+                "dead-lettered again, to this or another dead-letter queue.",
+                limit,
             )
-            % f"{limit:,}"
         )
     if params.is_retry:
         lines.append(describe_retry_count())
@@ -830,8 +832,8 @@ def describe_messages_not_found(result: RemovalResult) -> str:
     if not result.not_found:
         return ""
     text = _(
-        "Not found in the queue: %s. They were consumed, expired, or handled by an interrupted attempt that could "
-        "not record it."
+        "The queue no longer held %s. Such messages were consumed, expired, or handled by an "
+        "interrupted attempt that could not record it."
     )
     return " " + text % plurals.messages(result.not_found)
 

@@ -18,6 +18,7 @@ from brokers.features.drills.stages import PAUSE_DURATION_S, DrillTarget, Scope
 from brokers.framework.operations.parameters import Internal, Name, Parameters
 from brokers.framework.operations.stored_plan import StoredPlan
 from brokers.models import Cluster, Operation
+from brokers.text import plurals
 from brokers.text.formatting import duration, millis
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
@@ -62,7 +63,9 @@ class Objective:
 
     def describe(self) -> str:
         """Return the limits as a comma-separated phrase."""
-        parts = [_("no message lost") if self.lost == 0 else _("at most %s messages lost") % f"{self.lost:,}"]
+        parts = [
+            _("no message lost") if self.lost == 0 else _("at most %s lost") % plurals.messages(self.lost)
+        ]
         if self.unavailable_s is not None:
             parts.append(_("unavailable for at most %s") % duration(self.unavailable_s))
         if self.catch_up_s is not None:

@@ -27,7 +27,7 @@ from brokers.framework.operations.cluster_checks import (
 from brokers.system import clock
 from brokers.system.polling import Poller
 from brokers.text.naming import queue_name
-from brokers.text.translatable import format_plural, gettext_lazy
+from brokers.text.translatable import format_plural, gettext_lazy, ngettext
 from brokers.text.translatable import gettext as _
 
 FAULTS: Final = {
@@ -265,16 +265,22 @@ def _impact_warning(snapshot: ClusterUpdate, nodes: Sequence[str], *, killed: bo
     values = {"count": f"{led:,}", "nodes": ", ".join(nodes)}
     if killed:
         return (
-            _(
-                "This is a real fault: the %(count)s queues led by %(nodes)s will elect new leaders, and "
-                "clients connected there will be disconnected."
+            ngettext(
+                "This is a real fault: %(count)s queue led by %(nodes)s will elect a new leader, and clients "
+                "connected there will be disconnected.",
+                "This is a real fault: %(count)s queues led by %(nodes)s will elect new leaders, and clients "
+                "connected there will be disconnected.",
+                led,
             )
             % values
         )
     return (
-        _(
-            "This is a real fault: the %(count)s queues led by %(nodes)s will elect new leaders, and "
-            "clients connected there will stall."
+        ngettext(
+            "This is a real fault: %(count)s queue led by %(nodes)s will elect a new leader, and clients "
+            "connected there will stall.",
+            "This is a real fault: %(count)s queues led by %(nodes)s will elect new leaders, and clients "
+            "connected there will stall.",
+            led,
         )
         % values
     )

@@ -432,9 +432,9 @@ class DeleteLink(ExistingLinkOperation):
             if (link.component, link.vhost, link.name) == params.key and link.source.kind == "exchange"
         ]
         if (backlog := Count.total(Count.estimated(link.backlog) for link in links)).may_be_positive:
-            amount = plurals.messages(backlog.known_part) if backlog.is_known else _("unknown")
+            amount = plurals.messages(backlog.value)
             yield side_effect(
-                "drop", "link-backlog", _("Backlog that will be lost: %s.") % amount, count=backlog
+                "drop", "link-backlog", _("Its backlog of %s will be lost.") % amount, count=backlog
             )
 
     def run(self, cluster: Cluster, params: LinkParameters, report: Report) -> LinkResult:

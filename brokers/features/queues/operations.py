@@ -512,9 +512,11 @@ def can_transfer(nodes: Iterable[Node], queue: Queue, target: str | None) -> boo
 
 def _describe_transfers(moving: list[Queue], target: str | None) -> str:
     before = Counter(queue.leader or "" for queue in moving)
-    counts_by_node = ", ".join(f"{node} {count:,}" for node, count in sorted(before.items()))
+    counts_by_node = join_texts(
+        ", ", (f"{node} (" + plurals.queues(count) + ")" for node, count in sorted(before.items()))
+    )
     if target:
-        return _("Leadership will move to %(target)s from: %(nodes)s.") % {
+        return _("Leadership will move to %(target)s from %(nodes)s.") % {
             "target": target,
             "nodes": counts_by_node,
         }

@@ -214,15 +214,15 @@ def _pause_warnings(cluster: Cluster, queues: Sequence[Queue], params: PausePara
     if expiring := [
         queue for queue in queues if _can_expire(queue, behaviors[queue.key].ttl, params.duration)
     ]:
-        yield _("Messages can expire during the pause, because of the message TTL of: %s.") % (
+        yield _("Messages can expire during the pause, because of the message TTL of %s.") % (
             format_queue_names(expiring)
         )
     if bounded := [queue for queue in queues if behaviors[queue.key].is_bounded]:
-        yield _("Messages are dropped or rejected if the backlog reaches the length limit of: %s.") % (
+        yield _("Messages are dropped or rejected if the backlog reaches the length limit of %s.") % (
             format_queue_names(bounded)
         )
     if paused := [queue for queue in queues if queue.is_paused]:
-        yield _("This replaces the current pause of: %s.") % format_queue_names(paused)
+        yield _("This replaces the current pause of %s.") % format_queue_names(paused)
 
 
 def _can_expire(queue: Queue, ttl_ms: int | None, duration_s: int | None) -> bool:
@@ -318,11 +318,11 @@ def _resume_lines(queues: Sequence[Queue], params: ResumeParameters) -> Iterator
             if len(known) == len(times):
                 yield _("At the current publish rate, that takes at least %s.") % duration(max(known))
     elif limited := [queue for queue in queues if _gate_of(queue).resume_rate is not None]:
-        yield _("This removes the temporary rate limit of: %s.") % format_queue_names(limited)
+        yield _("This removes the temporary rate limit of %s.") % format_queue_names(limited)
     if params.delivery_rate is not None:
         yield _(EXPIRY_NOTICE)
     if configured := [queue for queue in queues if _gate_of(queue).configured_rate is not None]:
-        yield _("The configured rate limit still applies to: %s.") % format_queue_names(configured)
+        yield _("The configured rate limit still applies to %s.") % format_queue_names(configured)
 
 
 def _resume_warnings(queues: Sequence[Queue], params: ResumeParameters) -> Iterator[str]:
@@ -342,7 +342,7 @@ def _resume_warnings(queues: Sequence[Queue], params: ResumeParameters) -> Itera
             format_queue_names(growing)
         )
     if unconsumed := [queue for queue in queues if queue.consumers == 0]:
-        yield _("No consumers are connected to: %s.") % format_queue_names(unconsumed)
+        yield _("No consumers are connected to %s.") % format_queue_names(unconsumed)
 
 
 def _drain_time_s(queue: Queue, rate: float) -> float | None:

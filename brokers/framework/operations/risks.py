@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -10,8 +10,9 @@ from brokers.adapters.republishing import Alteration, describe_alteration
 from brokers.domain.counts import Count
 from brokers.domain.effects import Action, Effect, Kind, merge_subjects, side_effect
 from brokers.framework.operations.parameters import Parameters, RiskType
+from brokers.text import plurals
+from brokers.text.translatable import format_plural, gettext_noop, join_texts
 from brokers.text.translatable import gettext as _
-from brokers.text.translatable import gettext_noop, join_texts
 
 RISK_LABELS: Final[Mapping[RiskType, str]] = {
     "loss": gettext_noop("I accept that messages can be lost"),
@@ -51,6 +52,27 @@ KIND_LABELS: Final[Mapping[Kind, str]] = {
     "replica": gettext_noop("replicas"), "backup": gettext_noop("backups"), "cluster": gettext_noop("clusters"),
     "schedule": gettext_noop("backup settings"), "retention": gettext_noop("retained data"),
 }  # fmt: skip
+KIND_COUNTS: Final[Mapping[Kind, Callable[[int], str]]] = {
+    "message": plurals.messages,
+    "history": lambda count: format_plural("%(count)s history", "%(count)s histories", count),
+    "queue": plurals.queues,
+    "exchange": lambda count: format_plural("%(count)s exchange", "%(count)s exchanges", count),
+    "binding": lambda count: format_plural("%(count)s binding", "%(count)s bindings", count),
+    "policy": lambda count: format_plural("%(count)s policy", "%(count)s policies", count),
+    "link": lambda count: format_plural("%(count)s link", "%(count)s links", count),
+    "vhost": lambda count: format_plural("%(count)s virtual host", "%(count)s virtual hosts", count),
+    "user": lambda count: format_plural("%(count)s user", "%(count)s users", count),
+    "permission": lambda count: format_plural("%(count)s permission", "%(count)s permissions", count),
+    "session": lambda count: format_plural("%(count)s session", "%(count)s sessions", count),
+    "node": plurals.nodes,
+    "connection": plurals.connections,
+    "leader": plurals.leaders,
+    "site": lambda count: format_plural("%(count)s site", "%(count)s sites", count),
+    "replica": lambda count: format_plural("%(count)s replica", "%(count)s replicas", count),
+    "backup": plurals.backups,
+    "cluster": lambda count: format_plural("%(count)s cluster", "%(count)s clusters", count),
+}
+"""Formats a number of objects. The kinds that cannot be counted are omitted."""
 MAX_RISKS_IN_REFUSAL: Final = 10
 
 
@@ -63,13 +85,18 @@ class Risk:
 
 
 def describe_effects(effects: Iterable[Effect]) -> list[str]:
-    """Return a short summary of each type of effect, such as "Deletes messages: 200"."""
-    summaries = []
-    for effect in merge_subjects(effect for effect in effects if not effect.count.is_zero):
-        prefix = "~" if effect.count.accuracy == "estimated" else ""
-        count = f"{prefix}{effect.count.known_part:,}" if effect.count.is_known else _("number unknown")
-        summaries.append(join_texts(": ", (ACTION_LABELS[effect.action] % KIND_LABELS[effect.kind], count)))
-    return list(dict.fromkeys(summaries))
+    """Return a short summary of each type of effect, such as "Deletes 200 messages"."""
+    merged = merge_subjects(effect for effect in effects if not effect.count.is_zero)
+    return list(dict.fromkeys(ACTION_LABELS[effect.action] % _describe_objects(effect) for effect in merged))
+
+
+def _describe_objects(effect: Effect) -> str:
+    if effect.kind not in KIND_COUNTS:
+        return KIND_LABELS[effect.kind]
+    if not effect.count.is_known:
+        return _("an unknown number of %s") % KIND_LABELS[effect.kind]
+    objects = KIND_COUNTS[effect.kind](effect.count.known_part)
+    return _("about %s") % objects if effect.count.accuracy == "estimated" else objects
 
 
 def risks_of(effects: Iterable[Effect]) -> tuple[Risk, ...]:
@@ -127,7 +154,13 @@ def risk_refusal(effects: Iterable[Effect], params: Parameters) -> str | None:
         return None
     sentences = [risk.text for risk in unaccepted[:MAX_RISKS_IN_REFUSAL]]
     if len(unaccepted) > MAX_RISKS_IN_REFUSAL:
-        sentences.append(_("More risks are listed in the plan: %d.") % (len(unaccepted) - len(sentences)))
+        sentences.append(
+            format_plural(
+                "The plan lists %(count)s more risk.",
+                "The plan lists %(count)s more risks.",
+                len(unaccepted) - len(sentences),
+            )
+        )
     options = " ".join(f"--accept-risk {risk_type}" for risk_type in types_of(unaccepted))
     advice = _("To proceed anyway, pass %s (in the API: accept_risks).") % options
     return join_texts(" ", (*sentences, advice))

@@ -110,4 +110,9 @@ def _read_back(kind: OperationType[P, R], cluster: Cluster, params: P, result: R
 def _truncate_problems(problems: list[str]) -> list[str]:
     if len(problems) <= MAX_PROBLEMS_IN_SUMMARY:
         return problems
-    return [*problems[:MAX_PROBLEMS_IN_SUMMARY], _("Problems in total: %s.") % f"{len(problems):,}"]
+    return [
+        *problems[:MAX_PROBLEMS_IN_SUMMARY],
+        format_plural(
+            "There is %(count)s problem in total.", "There are %(count)s problems in total.", len(problems)
+        ),
+    ]

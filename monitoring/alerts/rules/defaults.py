@@ -33,10 +33,19 @@ class BuiltinRule:
     message: str
     at_limit_message: str = ""
     """Replaces ``message`` when a forecast's limit has been reached."""
+    singular_message: str = ""
+    """Replaces ``message`` when the value is 1."""
 
 
 def _builtin(
-    slug: str, subject_kind: str, metric: str, *, message: str, at_limit_message: str = "", **fields: Any
+    slug: str,
+    subject_kind: str,
+    metric: str,
+    *,
+    message: str,
+    at_limit_message: str = "",
+    singular_message: str = "",
+    **fields: Any,
 ) -> BuiltinRule:
     if "only_metric" in fields:
         fields = {"only_comparison": "above", "only_threshold": 0, **fields}
@@ -44,6 +53,7 @@ def _builtin(
         Rule(slug=slug, subject_kind=subject_kind, metric=metric, builtin=True, **fields),
         message,
         at_limit_message,
+        singular_message,
     )
 
 
@@ -105,7 +115,8 @@ _BUILTIN_RULES: Final = (
         keep_firing=10, name=_("Single point of failure"),
         description=_("The cluster has several machines, but losing one machine or zone would make queues "
             "unavailable."),
-        message=_("Queues that would become unavailable if one machine or zone failed: {value}."),
+        message=_("{value} queues would become unavailable if one machine or zone failed."),
+        singular_message=_("{value} queue would become unavailable if one machine or zone failed."),
     ),
     _flow_rule(
         "queue-backlog", "queue", "flow_waiting", duration=160, keep_firing=MINUTE,
@@ -176,14 +187,17 @@ _BUILTIN_RULES: Final = (
         "queue-expired", "cluster", "expired_queue_messages", threshold=0, keep_firing=5 * MINUTE,
         severity="critical", name=_("Queue expired with messages"),
         description=_("A durable queue was unused for its x-expires period, and was deleted with its messages."),
-        message=_("Messages discarded with expired queues: {value}. Publish them again, and raise x-expires."),
+        message=_("{value} messages were discarded with expired queues. Publish them again, and raise x-expires."),
+        singular_message=_("{value} message was discarded with an expired queue. Publish it again, and "
+            "raise x-expires."),
     ),
     _builtin(
         "publishers-blocked", "cluster", "restrictions", threshold=0, duration=15, keep_firing=MINUTE,
         name=_("Publishers blocked"),
         description=_("A queue exceeds its share of a node's memory or disk space, or a virtual host has "
             "reached max-bytes. Only its publishers are blocked; no messages are lost."),
-        message=_("Queues and virtual hosts with blocked publishers: {value}."),
+        message=_("The publishers of {value} queues or virtual hosts are blocked."),
+        singular_message=_("The publishers of {value} queue or virtual host are blocked."),
     ),
     _builtin(
         "memory-watermark", "node", "memory_share", threshold=0.95, clear_threshold=0.9, duration=5,
@@ -288,7 +302,8 @@ _BUILTIN_RULES: Final = (
     _builtin(
         "backup-failed", "cluster", "backups_failed", threshold=0, name=_("Backup failed"),
         description=_("A backup failed, is partial or could not start, or a verification failed."),
-        message=_("Failed backups or verifications since the last success: {value}."),
+        message=_("{value} backups or verifications have failed since the last success."),
+        singular_message=_("{value} backup or verification has failed since the last success."),
     ),
     _builtin(
         "backup-unverified", "cluster", "backup_unverified", threshold=14 * DAY, name=_("Backup not verified"),
@@ -299,7 +314,8 @@ _BUILTIN_RULES: Final = (
     _builtin(
         "backup-damaged", "cluster", "backups_damaged", threshold=0, name=_("Backup damaged"),
         description=_("Files of a backup or of the continuous archive are missing or corrupt."),
-        message=_("Backups or archives with missing or corrupt files: {value}."),
+        message=_("{value} backups or archives have missing or corrupt files."),
+        singular_message=_("{value} backup or archive has missing or corrupt files."),
     ),
     _builtin(
         "archive-behind", "cluster", "archive_lag", threshold=MINUTE, name=_("Archive lagging"),
@@ -323,7 +339,8 @@ _BUILTIN_RULES: Final = (
         "standby-incomplete", "cluster", "standby_exceptions", threshold=0, only_metric="standby_connected",
         duration=MINUTE, keep_firing=30, name=_("Standby incomplete"),
         description=_("The recovery point does not cover all queues and definitions."),
-        message=_("Queues and definitions not replicated: {value}."),
+        message=_("{value} queues or definitions are not replicated."),
+        singular_message=_("{value} queue or definition is not replicated."),
     ),
     _builtin(
         "standby-disconnected", "cluster", "standby_connected", comparison="below", threshold=1, duration=30,
@@ -353,7 +370,8 @@ _BUILTIN_RULES: Final = (
         "primary-rolled-back", "cluster", "site_rolled_back_queues", threshold=0, severity="critical",
         name=_("Primary rolled back"),
         description=_("The primary has lost messages that it had replicated. The standby has retained them."),
-        message=_("Queues retained after a rollback of the primary: {value}."),
+        message=_("The standby has retained {value} queues after a rollback of the primary."),
+        singular_message=_("The standby has retained {value} queue after a rollback of the primary."),
     ),
     _builtin(
         "fsync-slow", "node", "fsync_ms", threshold=100, clear_threshold=50, duration=30,
@@ -366,13 +384,15 @@ _BUILTIN_RULES: Final = (
         "data-loss", "node", "data_loss", threshold=0, duration=5, keep_firing=5,
         severity="critical", name=_("Data loss"),
         description=_("A damaged record has no intact copy. Its queue is fenced until it is salvaged."),
-        message=_("{subject} has lost data on a damaged disk. Affected replicas: {value}."),
+        message=_("{subject} has lost data of {value} replicas on a damaged disk."),
+        singular_message=_("{subject} has lost data of {value} replica on a damaged disk."),
     ),
     _builtin(
         "disk-damaged", "node", "damage_found", threshold=0, duration=5, keep_firing=5,
         name=_("Damaged records on disk"),
         description=_("A node has found damaged records since it started. Its disk may be failing."),
-        message=_("Damaged records found on {subject}: {value}."),
+        message=_("{subject} has found {value} damaged records."),
+        singular_message=_("{subject} has found {value} damaged record."),
     ),
     _builtin(
         "link-broken", "node", "broken_links", threshold=0, duration=10, keep_firing=30,
@@ -384,31 +404,36 @@ _BUILTIN_RULES: Final = (
         "network-partition", "cluster", "partitioned_nodes", threshold=0, duration=10, keep_firing=30,
         severity="critical", name=_("Network partition"),
         description=_("Running RabbitMQ nodes cannot reach each other. Queues stop on the minority side."),
-        message=_("The cluster has a network partition. Nodes that cannot reach a running peer: {value}."),
+        message=_("The cluster has a network partition: {value} nodes cannot reach a running peer."),
+        singular_message=_("The cluster has a network partition: {value} node cannot reach a running peer."),
     ),
     _builtin(
         "vhost-down", "cluster", "vhosts_down", threshold=0, duration=30, keep_firing=30,
         severity="critical", name=_("Virtual host down"),
         description=_("A virtual host is stopped on a running RabbitMQ node, which refuses its clients."),
-        message=_("Virtual hosts that are stopped on a running node: {value}."),
+        message=_("{value} virtual hosts are stopped on a running node."),
+        singular_message=_("{value} virtual host is stopped on a running node."),
     ),
     _builtin(
         "shovel-down", "cluster", "shovels_down", threshold=0, duration=MINUTE, keep_firing=30,
         name=_("Shovel down"),
         description=_("A shovel is terminated, blocked or unable to start. Messages stay in its source queue."),
-        message=_("Shovels that are not forwarding messages: {value}."),
+        message=_("{value} shovels are not forwarding messages."),
+        singular_message=_("{value} shovel is not forwarding messages."),
     ),
     _builtin(
         "federation-link-down", "cluster", "federation_links_down", threshold=0, duration=MINUTE,
         keep_firing=30, name=_("Federation link down"),
         description=_("A federation link is not running. Messages stay on its upstream."),
-        message=_("Federation links that are not running: {value}."),
+        message=_("{value} federation links are not running."),
+        singular_message=_("{value} federation link is not running."),
     ),
     _builtin(
         "health-unknown", "cluster", "health_checks_unreadable", threshold=0, duration=2 * MINUTE,
         keep_firing=30, name=_("Health unknown"),
         description=_("The console cannot read part of a RabbitMQ cluster's state, so other alerts may not fire."),
-        message=_("Health checks that could not be completed: {value}."),
+        message=_("{value} health checks could not be completed."),
+        singular_message=_("{value} health check could not be completed."),
     ),
     _builtin(
         "clock-skew", "node", "clock_skew", threshold=1, clear_threshold=0.5, duration=30,

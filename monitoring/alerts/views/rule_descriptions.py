@@ -207,12 +207,7 @@ def _describe_comparison(metric: str, comparison: str, threshold: float | None) 
     if metric in FLOW_METRICS and comparison == ABOVE and threshold == 0:
         return title  # The metric exists only during a problem.
     if unit_of(metric) == "flag":
-        is_expected_true = comparison == ABOVE
-        return (
-            _("{metric}: yes").format(metric=title)
-            if is_expected_true
-            else _("{metric}: no").format(metric=title)
-        )
+        return title if comparison == ABOVE else _("{metric}: no").format(metric=title)
     template = _("{metric} above {value}") if comparison == ABOVE else _("{metric} below {value}")
     return template.format(metric=title, value=format_metric_value(threshold, metric))
 

@@ -36,12 +36,17 @@ FIELDS: Final = (
 )  # fmt: skip
 
 
+def _label_metric(title: str, unit: str) -> str:
+    """Append the unit, unless the title already contains it."""
+    return title if unit in title.lower() else f"{title} ({unit})"
+
+
 def _series_choices() -> list[tuple[str, list[tuple[str, str]]]]:
     return [
         (
             str(label),
             [
-                (f"{kind}:{metric.name}", f"{metric.title} ({UNIT_LABELS[metric.unit]})")
+                (f"{kind}:{metric.name}", _label_metric(str(metric.title), str(UNIT_LABELS[metric.unit])))
                 for metric in metrics_for_kind(kind)
             ],
         )

@@ -16,6 +16,7 @@ from brokers.framework.live.state import State
 from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.base import ClusterView, FormView
 from brokers.framework.ui.settings_base import BaseSettingsPage
+from brokers.text.translatable import format_plural
 from monitoring.models import Channel, Notification
 from monitoring.notifications import actions
 from monitoring.notifications.channel_settings import ChannelSettings
@@ -143,9 +144,21 @@ class ChannelDeleteView(DeletionView, ChannelView):
         plan = {
             "lines": [
                 _("Channel %s will be deleted, along with its routes and delivery log.") % channel.name,
-                _("Routes to this channel: %d.") % channel.routes.count(),
+                format_plural(
+                    "%(count)s route leads to this channel.",
+                    "%(count)s routes lead to this channel.",
+                    channel.routes.count(),
+                ),
             ],
-            "warnings": [_("Waiting notifications that will not be sent: %d.") % waiting] if waiting else [],
+            "warnings": [
+                format_plural(
+                    "%(count)s waiting notification will not be sent.",
+                    "%(count)s waiting notifications will not be sent.",
+                    waiting,
+                )
+            ]
+            if waiting
+            else [],
         }
         title = _("Delete channel %s") % channel.name
         return {"title": title, "plan": plan, "confirm_text": channel.name, "active_section": "settings"}

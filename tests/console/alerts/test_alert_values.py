@@ -268,8 +268,8 @@ def test_a_further_failing_shovel_is_notified(
     assert alert.state == "firing"
     assert alert.acknowledged_by is None
     assert sent_texts() == [
-        "Shovels that are not forwarding messages: 1. Affected: first.",
-        f"Shovels that are not forwarding messages: {len(names)}. Affected: {', '.join(names)}.",
+        "1 shovel is not forwarding messages. Affected: first.",
+        f"{len(names)} shovels are not forwarding messages. Affected: {', '.join(names)}.",
     ]
 
 

@@ -158,7 +158,8 @@ def test_recovering_alert_is_not_a_problem(
     clock.evaluate()
     for page in ("", "alerts/", "nodes/node3/", f"alerts/of/{Alert.objects.get(subject='node3').pk}/"):
         html = client.get(f"/clusters/{row.slug}/{page}").content.decode()
-        assert "Recovering: Node down (node3) ended" in html
+        assert "Node down (node3) ended" in html
+        assert "Recovering:" not in html
         assert 'data-firing="0"' in html
         for style in ("notice bad", "health-summary critical", "problem-row critical"):
             assert style not in html

@@ -29,7 +29,7 @@ from tests.operations import run_until_finished
 pytestmark = pytest.mark.slow
 
 GAP = Gap(10, 110, "compressed")
-GAP_TEXT = "Unreadable messages: 100 (offsets 10-109)"
+GAP_TEXT = "100 messages are unreadable (offsets 10-109)"
 
 
 def test_a_store_that_damages_a_file_fails_the_backup(

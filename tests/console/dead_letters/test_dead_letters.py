@@ -304,7 +304,7 @@ def test_planned_messages_that_were_not_found_are_reported(
     cursor = RemovalCursor(at=None, done=5, kept={"held by consumers": 1})
     result = run_generator(Discard().steps(fake, Job(1, params, cursor)))
     assert result.not_found == 3
-    assert "Not found in the queue: 3 messages." in Discard().summary(result)
+    assert "The queue no longer held 3 messages." in Discard().summary(result)
 
 
 @pytest.mark.slow

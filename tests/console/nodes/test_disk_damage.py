@@ -75,13 +75,16 @@ def test_salvage_requires_accepting_the_loss(row: Cluster, damaged: FakeCluster)
     assert "--accept-risk loss" in refusal_of(plan("salvage-queue", row, **ORDERS))
     operation = run_operation("salvage-queue", row, **ORDERS, accept_risks=["loss"])
     assert operation.state == "done"
-    assert operation.step == "Messages salvaged: 197. Messages lost: 3."
+    assert operation.step == "Salvaged 197 messages and lost 3 messages."
 
 
 def test_salvage_plan_records_when_the_lost_messages_were_published(
     row: Cluster, damaged: FakeCluster
 ) -> None:
-    assert "41-43. Published: 2023-11-14 22:13:20 UTC." in plan("salvage-queue", row, **ORDERS).lines[-1]
+    assert (
+        "41-43. It was published at 2023-11-14 22:13:20 UTC."
+        in plan("salvage-queue", row, **ORDERS).lines[-1]
+    )
     damaged.node_control().damage["/", "orders"] = replace(DAMAGE, lost_messages=500)
     assert "Only the first 1 lost" in plan("salvage-queue", row, **ORDERS).warnings[0]
 

@@ -41,7 +41,7 @@ def test_problem_count_equals_listed_plus_omitted(viewer: Client, row: Cluster) 
     assert "13 problems" in html
     assert html.count('class="problem-row ') == 10
     assert "Show 3 more" in html
-    assert "Other alerts: 2" in html
+    assert "2 other alerts" in html
 
 
 def test_pending_alert_is_listed_with_its_action(viewer: Client, row: Cluster) -> None:

@@ -100,7 +100,7 @@ def test_deletion_warns_about_the_backlog_of_an_exchange(row: Cluster, fake: Fak
     fake.shovels().put(KEY, {f"src-{kind}": "hello"})
     fake.health_report = Health((replace(LINK, source=Endpoint("", "hello", kind)),))
     refusal = DeleteLink().plan(row, fake, DeleteLink().load(NAMES)).refusal or ""
-    assert ("Backlog that will be lost: 731 messages." in refusal) == (kind == "exchange")
+    assert ("Its backlog of 731 messages will be lost." in refusal) == (kind == "exchange")
 
 
 @pytest.mark.parametrize("path", [PAGE, "/clusters/local/topology/"])

@@ -149,7 +149,7 @@ def test_policy_plan_reports_how_many_messages_are_dropped(operator: Client, sho
     preview = operator.post(
         reverse("policy-set", args=("local",)), {**fields, "dry_run": "1"}
     ).content.decode()
-    assert "Can drop messages: ~4,700" in preview
+    assert "Can drop about 4,700 messages" in preview
 
 
 def test_a_leading_space_names_another_policy(operator: Client, shop: FakeCluster) -> None:

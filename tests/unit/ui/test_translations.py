@@ -12,6 +12,11 @@ from brokers.text.operation_labels import format_target
 from mqconsole import translations
 
 PLACEHOLDER = re.compile(r"%\(\w+\)[sd]|\{\w+\}|<[^>]+>")
+LOG_STYLE = re.compile(
+    r"\w\(s\)"  # "queue(s)"
+    r"|s: (%d|%\(\w+\)d|%\((count|number|total)\)s|\{(count|number|total)\})(\.|\)|$)"  # "Queues: %(count)s"
+    r"|: \{value\}\."  # the text of an alert
+)
 
 
 def untranslated_messages(language: str) -> list[str]:
@@ -45,6 +50,12 @@ def test_translations_preserve_placeholders(language: str) -> None:
         for text in translated:
             assert set(PLACEHOLDER.findall(text)) <= known, text
             assert set(PLACEHOLDER.findall(texts[-1])) <= set(PLACEHOLDER.findall(text)), text
+
+
+def test_counts_are_written_as_plurals() -> None:
+    """Write "Creates 1 queue" with ``ngettext``, instead of "Creates queues: 1" or "1 queue(s)"."""
+    texts = (message.id for message in translations.read_catalog("zh_Hans") if isinstance(message.id, str))
+    assert [text for text in texts if LOG_STYLE.search(text)] == []
 
 
 def test_stored_messages_do_not_use_django_gettext() -> None:

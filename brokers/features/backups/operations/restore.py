@@ -415,7 +415,7 @@ class Restore(MessageTransfer[RestoreParameters, RestoreResult, RestoreBackupCur
             "created": plurals.definitions(result.created),
         }
         if result.repeated:
-            text += " " + gettext("Restored earlier: %s.") % plurals.messages(result.repeated)
+            text += " " + gettext("An earlier attempt restored %s.") % plurals.messages(result.repeated)
         if result.refused:
             text += " " + format_plural(
                 "%(count)s message was rejected by a full queue.",
@@ -423,9 +423,9 @@ class Restore(MessageTransfer[RestoreParameters, RestoreResult, RestoreBackupCur
                 result.refused,
             )
         if result.missing:
-            text += " " + gettext("Could not be created: %s.") % plurals.definitions(len(result.missing))
+            text += " " + gettext("%s could not be created.") % plurals.definitions(len(result.missing))
         if result.conflicts:
-            text += " " + gettext("Already present with other values: %s.") % (
+            text += " " + gettext("%s already existed with other values.") % (
                 plurals.definitions(len(result.conflicts))
             )
         return text

@@ -38,6 +38,7 @@ from brokers.framework.operations.routing_access import starts_federation
 from brokers.framework.operations.side_effects import access_risk
 from brokers.models import Backup
 from brokers.text import plurals
+from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
 
 ACCESS_SECTIONS: Final = frozenset({"users", "permissions", "topic_permissions"})
@@ -237,8 +238,10 @@ class DefinitionsToRestore:
             text = _("Cannot be created: %s.") if item.is_whole else _("Will be created incompletely: %s.")
             yield text % item
         if len(self.omissions) > MAX_WARNINGS:
-            yield _("More unsupported definitions, which the result will list: %s.") % (
-                f"{len(self.omissions) - MAX_WARNINGS:,}"
+            yield format_plural(
+                "The result will list %(count)s more unsupported definition.",
+                "The result will list %(count)s more unsupported definitions.",
+                len(self.omissions) - MAX_WARNINGS,
             )
 
     def before_import(self) -> DefinitionsBefore:

@@ -23,7 +23,7 @@ from brokers.framework.operations.parameters import ClusterParameters, Internal,
 from brokers.framework.operations.results import Result
 from brokers.models import Archive, BackupSchedule
 from brokers.text.formatting import duration
-from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
+from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, ngettext
 from brokers.text.translatable import gettext as _
 
 SCHEDULE_LIMITS: Final = {
@@ -348,9 +348,11 @@ def archive_warnings(row: models.Cluster, params: ArchiveParameters) -> Iterator
         and (params.keep_days or current.keep_days) < current.keep_days
         and not params.new
     ):
-        yield _("Archived data older than %(days)s days will be deleted and can no longer be recovered.") % {
-            "days": f"{params.keep_days:,}"
-        }
+        yield ngettext(
+            "Archived data older than %(days)s day will be deleted and can no longer be recovered.",
+            "Archived data older than %(days)s days will be deleted and can no longer be recovered.",
+            params.keep_days,
+        ) % {"days": f"{params.keep_days:,}"}
 
 
 def _archive_lines(current: Archive, params: ArchiveParameters) -> Iterator[str]:
@@ -362,9 +364,12 @@ def _archive_lines(current: Archive, params: ArchiveParameters) -> Iterator[str]
     else:
         yield _("Archive %(name)s will be continued.") % {"name": params.name or current.name}
     yield _(
-        "Changes to all durable queues are archived continuously and retained for %(keep_days)s days. Busy "
-        "queues get a new base snapshot every %(base_hours)s hours."
-    ) % {"keep_days": f"{params.keep_days:,}", "base_hours": f"{params.base_hours:,}"}
+        "Changes to all durable queues are archived continuously and retained for %(retention)s. Busy "
+        "queues get a new base snapshot every %(interval)s."
+    ) % {
+        "retention": format_plural("%(count)s day", "%(count)s days", params.keep_days),
+        "interval": format_plural("%(count)s hour", "%(count)s hours", params.base_hours),
+    }
 
 
 def _setting_effects(reductions: Sequence[str]) -> list[Effect]:

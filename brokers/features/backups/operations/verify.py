@@ -50,7 +50,7 @@ from brokers.framework.permissions.authorization import Access
 from brokers.system import clock
 from brokers.text import plurals
 from brokers.text.formatting import size
-from brokers.text.translatable import gettext, gettext_lazy
+from brokers.text.translatable import format_plural, gettext, gettext_lazy
 
 PROGRESS_INTERVAL_S: Final = 0.5
 
@@ -255,8 +255,12 @@ def _verify_queue(
         for batch in batches:
             if batch.refused:
                 raise BackupError(
-                    gettext("%(count)s messages of %(queue)s were rejected")
-                    % {"count": batch.refused, "queue": queue.name}
+                    format_plural(
+                        "%(count)s message of %(queue)s was rejected",
+                        "%(count)s messages of %(queue)s were rejected",
+                        batch.refused,
+                        queue=queue.name,
+                    )
                 )
             yield batch.written
     digests = []

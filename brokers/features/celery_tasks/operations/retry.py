@@ -316,10 +316,10 @@ class RetryTasks(MessageOperation[RetryTasksParameters, RetryTasksResult], _Retr
 
 def _list_filters(cluster: Cluster, params: RetryTasksParameters) -> Iterator[Filter]:
     if params.failure is not None:
-        yield Filter(text=_("Only the failure %s") % params.failure)
+        yield Filter(text=_("Only the selected failure"))
     if params.group is not None:
         yield Filter(
-            text=_("Only the selected task name and exception type, up to failure %s") % params.group
+            text=_("Only the selected failure, and earlier ones with the same task name and exception type")
         )
     yield from list_cause_filters(cluster, params.source, params.groups)
     yield from message_filters(replace(params.selection, causes=()))

@@ -17,6 +17,7 @@ from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.base import ClusterView, FormView
 from brokers.framework.ui.settings_base import BaseSettingsPage
 from brokers.models import Cluster
+from brokers.text import plurals
 
 
 class SettingsPage(BaseSettingsPage):
@@ -107,13 +108,11 @@ def check_cluster_connection(row: Cluster) -> ConnectionTestResult:
         return ConnectionTestResult(
             False, _("Cannot connect to %(name)s: %(error)s") % {"name": row.name, "error": error}
         )
-    text = _(
-        "Connected to %(name)s: %(version)s, %(running)d of %(nodes)d nodes running, %(queues)d queues."
-    ) % {
+    text = _("Connected to %(name)s: %(version)s, %(running)d of %(nodes)s running, %(queues)s.") % {
         "name": row.name,
         "version": report.version or _("unknown version"),
         "running": report.running,
-        "nodes": report.nodes,
-        "queues": report.queues,
+        "nodes": plurals.nodes(report.nodes),
+        "queues": plurals.queues(report.queues),
     }
     return ConnectionTestResult(True, text, report.warnings)

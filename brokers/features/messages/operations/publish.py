@@ -113,7 +113,7 @@ class PublishMessage(OperationType[PublishParameters, PublishResult]):
             )
         names = [reached.queue for reached in routed.reached]
         effects += displacement_risks(cluster, params.vhost, names, 1, size, has_ttl=has_ttl)
-        lines = (_("The message will be routed to: %s.") % _format_names(names),)
+        lines = (_("The message will be routed to %s.") % _format_names(names),)
         return Plan(lines, (), {}, params, effects=effects)
 
     def run(self, cluster: Cluster, params: PublishParameters, report: Report) -> PublishResult:

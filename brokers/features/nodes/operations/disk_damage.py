@@ -30,6 +30,7 @@ from brokers.framework.operations.parameters import NodeParameters, QueueParamet
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
 from brokers.framework.operations.results import Result
 from brokers.framework.permissions.authorization import Access
+from brokers.text import plurals
 from brokers.text.formatting import format_utc
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
@@ -145,8 +146,8 @@ class SalvageQueue(QueueOperation[SalvageParameters, SalvageResult]):
             yield _("%s is still unavailable.") % self.target(params)
 
     def summary(self, result: SalvageResult) -> str:
-        return _("Messages salvaged: %(salvaged)s. Messages lost: %(lost)s.") % {
-            "salvaged": f"{result.salvaged:,}",
+        return _("Salvaged %(salvaged)s and lost %(lost)s.") % {
+            "salvaged": plurals.messages(result.salvaged),
             "lost": _format_loss(result.lost, result.exact),
         }
 
@@ -157,7 +158,7 @@ def plan_salvage(cluster: Cluster, params: SalvageParameters) -> Plan[SalvagePar
     values = {
         "queue": queue_name(params.vhost, params.name),
         "node": preview.node,
-        "salvaged": f"{preview.salvaged_messages:,}",
+        "salvaged": plurals.messages(preview.salvaged_messages),
         "lost": _format_loss(preview.lost_messages, preview.is_exact),
         "nodes": ", ".join(preview.unreachable),
     }
@@ -173,14 +174,14 @@ def plan_salvage(cluster: Cluster, params: SalvageParameters) -> Plan[SalvagePar
                 % values
             )
     lines = (
-        _("%(queue)s will be rebuilt from its replica on %(node)s. Intact messages: %(salvaged)s.") % values,
+        _("%(queue)s will be rebuilt from its replica on %(node)s, with %(salvaged)s intact.") % values,
         _("The intact messages keep their order, get new positions and are marked as redelivered."),
         _("Delivery counts, deduplication keys and message history are reset."),
         *map(_describe_record, preview.records),
     )
     if sum(record.messages or 0 for record in preview.records) < preview.lost_messages:
         warnings.append(_("Only the first %d lost log entries are listed.") % len(preview.records))
-    text = _("Messages of %(queue)s that cannot be recovered: %(lost)s.") % values
+    text = _("%(queue)s will permanently lose %(lost)s.") % values
     risks = [side_effect("drop", "damage", text, params.source, Count.estimated(preview.lost_messages))]
     if not preview.is_exact:
         risks.append(side_effect("duplicate", "damage", _("Acknowledged messages may be delivered again.")))
@@ -190,7 +191,7 @@ def plan_salvage(cluster: Cluster, params: SalvageParameters) -> Plan[SalvagePar
 
 
 def _format_loss(count: int, is_exact: bool) -> str:
-    return f"{count:,}" if is_exact else _("at least %s") % f"{count:,}"
+    return plurals.messages(count) if is_exact else _("at least %s") % plurals.messages(count)
 
 
 def _describe_record(record: LostRecord) -> str:
@@ -201,4 +202,4 @@ def _describe_record(record: LostRecord) -> str:
         text = _("Log entry %(index)s is lost.") % values
     if record.published_at is None:
         return text
-    return join_texts(" ", (text, _("Published: %s.") % format_utc(record.published_at)))
+    return join_texts(" ", (text, _("It was published at %s.") % format_utc(record.published_at)))

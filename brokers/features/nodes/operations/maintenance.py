@@ -45,6 +45,7 @@ from brokers.framework.operations.side_effects import disconnection_effects, nod
 from brokers.framework.operations.stalls import StallDetector, WaitingCursor
 from brokers.system import clock
 from brokers.system.polling import Poller
+from brokers.text import plurals
 from brokers.text.formatting import duration
 from brokers.text.naming import queue_name
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop
@@ -333,9 +334,9 @@ def _drain_step(status: DrainStatus, cursor: DrainCursor) -> Step[DrainCursor]:
     led = max(cursor.led or 0, status.leaders)
     connections = max(cursor.connections or 0, status.connections)
     remaining = status.leaders + status.connections
-    note = _("%(leaders)s leaders to transfer, %(connections)s connections") % {
-        "leaders": f"{max(0, status.leaders - status.stuck):,}",
-        "connections": f"{status.connections:,}",
+    note = _("waiting for %(leaders)s and %(connections)s") % {
+        "leaders": plurals.leaders(max(0, status.leaders - status.stuck)),
+        "connections": plurals.connections(status.connections),
     }
     return Step(cursor, led + connections - remaining, led + connections or None, 0, note)
 
@@ -463,7 +464,7 @@ def _restart_lines(snapshot: ClusterUpdate, node: Node) -> Iterator[str]:
     yield _("Its replicas are offline during the restart and catch up automatically afterward.")
     yield _("No confirmed messages will be lost.")
     if node.uptime is not None:
-        yield _("Uptime: %s.") % duration(node.uptime)
+        yield _("The node has been running for %s.") % duration(node.uptime)
 
 
 def _restart_warnings(snapshot: ClusterUpdate, name: str) -> Iterator[str]:

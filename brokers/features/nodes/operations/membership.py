@@ -741,13 +741,17 @@ class SpreadReplicas(BackgroundOperation[Parameters, SpreadResult, SpreadCursor]
     name: ClassVar[str] = "spread-replicas"
     title = gettext_lazy("Spread replicas")
     access = WRITES_CLUSTER
-    success_message = gettext_noop("Replicas added or moved: %(moved)s.")
     required_capability = "change_replicas"
     parameter_model = Parameters
     result_model = SpreadResult
     cursor_model = SpreadCursor
     unit: ClassVar[str] = "queues"
     verify_timeout_s = ELECTION_TIMEOUT_S
+
+    def summary(self, result: SpreadResult) -> str:
+        return format_plural(
+            "Added or moved %(count)s replica.", "Added or moved %(count)s replicas.", result.moved
+        )
 
     def _build_plan(self, row: models.Cluster, cluster: Cluster, params: Parameters) -> Plan[Parameters]:
         snapshot = cluster.snapshot()

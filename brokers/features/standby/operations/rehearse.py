@@ -146,9 +146,9 @@ class Rehearse(BackgroundOperation[Parameters, RehearsalResult, Cursor]):
 
     def summary(self, result: RehearsalResult) -> str:
         return _(
-            "Verified a promoted copy with %(messages)s in %(queues)s. Loss: the messages confirmed in the last "
-            "%(loss)s. Promotion to first confirm: %(promotion)s. Copying, which a real promotion does not "
-            "need, took %(copy)s."
+            "Verified a promoted copy with %(messages)s in %(queues)s. A promotion would lose the "
+            "messages confirmed in the last %(loss)s. The copy confirmed its first message %(promotion)s "
+            "after its promotion. Copying, which a real promotion does not need, took %(copy)s."
         ) % {
             "messages": plurals.messages(result.messages),
             "queues": plurals.queues(result.queues),

@@ -47,4 +47,4 @@ def test_a_tls_host_is_never_reached_in_plain_text() -> None:
 
 def test_adjacent_gaps_are_described_as_one_range() -> None:
     gaps = [Gap(9, 10, "compressed"), Gap(0, 3, "compressed"), Gap(3, 5, "compressed")]
-    assert describe_gaps(gaps).startswith("Unreadable messages: 6 (offsets 0-4, 9)")
+    assert describe_gaps(gaps).startswith("6 messages are unreadable (offsets 0-4, 9)")
