@@ -39,10 +39,13 @@
     headings.forEach((heading, column) => {
       const visible = heading.cloneNode(true);
       for (const extra of visible.querySelectorAll(".visually-hidden, .arrow, .meta")) extra.remove();
+      for (const line of visible.querySelectorAll("br, div")) line.before(" / ");
       const label = visible.textContent.trim().replace(/\s+/g, " ");
       for (const { cells } of rows) {
-        cells[column].style.setProperty("--label", label ? `"${CSS.escape(label)}"` : "");
-        cells[column].style.setProperty("--stacked-display", widthDemand(cells[column]) ? "" : "none");
+        const cell = cells[column];
+        const isBlank = !cell.textContent.trim() && widthDemand(cell) === 0;
+        cell.style.setProperty("--label", label ? `"${CSS.escape(label)}"` : "");
+        cell.style.setProperty("--stacked-display", isBlank ? "none" : "");
       }
     });
   }
@@ -78,7 +81,7 @@
     const hasLongerText = demands.some((demand, column) => demand > Math.max(earlierDemands[column], RIGID_DEMAND));
     if (containerWidth !== previous?.containerWidth || !earlierDemands.length || hasLongerText) unpinWidths(table, headings);
     if (containerWidth === 0) return;
-    if (phone.matches && table.offsetWidth > containerWidth + 1 && !table.matches(".matrix")) {
+    if (phone.matches && table.offsetWidth > containerWidth + 1) {
       unpinWidths(table, headings);
       labelCells(headings, rows);
       table.setAttribute("data-stacked", "");

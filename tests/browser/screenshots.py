@@ -21,6 +21,7 @@ from typing import Final, Literal
 
 from playwright.sync_api import Browser, Error, expect, sync_playwright
 
+from tests.browser.clipping import find_clipped
 from tests.browser.conftest import ARGUMENTS, CHROMIUM, Console, sign_in
 from tests.cluster.harness import Cluster
 
@@ -108,6 +109,7 @@ DOCS_IMAGES: Final[Mapping[str, tuple[str, int]]] = {
     "topology.png": ("topology", 680),
 }
 """The images in docs/img, each with its key in ``PAGES`` and its height in pixels."""
+MAX_PHONE_WIDTH: Final = 600
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +138,7 @@ VARIANTS: Final = (
 def capture_pages(
     browser: Browser, console: Console, out: Path, only: set[str], language: str
 ) -> Iterator[str]:
-    """Take the screenshots and yield each problem found: an error or a horizontal overflow."""
+    """Take the screenshots and yield each problem found: an error, an overflow or a clipped button on a phone."""
     for variant in VARIANTS:
         context = browser.new_context(
             color_scheme=variant.theme,
@@ -164,6 +166,8 @@ def capture_pages(
             overflow_px = page.evaluate("document.documentElement.scrollWidth - innerWidth")
             if overflow_px > 0:
                 yield f"{name}, {variant.name}: {overflow_px} px wider than the screen"
+            if variant.width <= MAX_PHONE_WIDTH and not name.startswith("admin"):
+                yield from (f"{name}, {variant.name}: {problem}" for problem in find_clipped(page))
             if response is not None and response.status >= 500:
                 yield f"{name}: HTTP {response.status}"
             yield from (f"{name}: {error}" for error in errors)

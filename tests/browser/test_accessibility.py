@@ -13,6 +13,7 @@ from playwright.sync_api import Browser, BrowserContext, Page, ViewportSize, exp
 
 from brokers.framework.ui.navigation import GROUPS
 from tests.browser.axe import find_violations, install
+from tests.browser.clipping import find_clipped
 from tests.browser.conftest import PASSWORD, TIMEOUT_MS, Console, sign_in
 from tests.browser.crawl import CrawledPage, crawl_pages, swap_content
 from tests.celery_client import send_task
@@ -154,6 +155,8 @@ def test_every_page_is_accessible(console: Console, context: BrowserContext, var
         errors.clear()
         if (overflow_px := page.evaluate("document.documentElement.scrollWidth - innerWidth")) > 0:
             page_problems.append(f"{overflow_px} px wider than the screen")
+        if size == PHONE:
+            page_problems += find_clipped(page)
         problems += [f"{name} {crawled[name].url}: {problem}" for problem in page_problems]
     assert not problems, "\n".join(problems)
     assert len(crawled) > 60

@@ -8,6 +8,7 @@ from typing import Final
 import pytest
 from playwright.sync_api import Page, expect
 
+from tests.browser.clipping import find_clipped
 from tests.browser.conftest import Console, sign_in
 from tests.browser.traffic import Publisher, declare
 from tests.cluster.clients import channel_on
@@ -127,3 +128,22 @@ def test_long_dialogs_open_at_their_top(console: Console, page: Page) -> None:
         assert dialog.evaluate("dialog => (dialog.scrollTop = 10000, dialog.scrollTop)") > 0
         page.keyboard.press("Escape")
         expect(dialog).to_be_hidden()
+
+
+def test_no_button_or_number_is_clipped_on_a_phone(console: Console, page: Page) -> None:
+    name = "phone.celeryev.0f8fad5b-d9cb-469f-a165-70867728950e"
+    port = console.cluster.node("node1").amqp
+    declare(port, name)
+    page.set_viewport_size({"width": 390, "height": 844})
+    sign_in(page, console, "operator")
+    with Publisher(port, name):
+        for path in ("", "nodes/", "replicas/", "connections/", f"queues/~2F/{name}/", "queues/?q=phone."):
+            page.goto(f"{console.url}/clusters/local/{path}")
+            assert find_clipped(page) == [], path
+        # A live update must not undo the stacking.
+        page.evaluate(OBSERVE_SHIFTS_SCRIPT, 1)
+        assert find_clipped(page) == []
+    table = page.locator("table.queues")
+    assert table.locator(".name").first.evaluate("name => name.scrollWidth <= name.clientWidth")
+    table.evaluate("table => (table.style.minWidth = '1000px')")
+    assert find_clipped(page) != [], "the check must detect a table that is too wide"

@@ -126,7 +126,7 @@ def test_bulk_leadership_transfer_skips_ineligible_queues(reauthenticated: Clien
     url = url_for("queues-transfer")
     text = plain_text(reauthenticated.get(url, fields).content.decode())
     assert "Leadership of 1 queue will be transferred." in text
-    assert "Leadership will move to node2 from: node1 1." in text
+    assert "Leadership will move to node2 from node1 (1 queue)." in text
     assert "orders, memory" in text or "memory, orders" in text
     assert_done(submit_dialog(reauthenticated, url, **fields))
     assert fake.transfers == [("/", "hello", "node2")]
