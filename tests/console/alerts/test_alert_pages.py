@@ -103,7 +103,7 @@ def test_filters_are_read_from_the_query_string(viewer: Client, row: Cluster) ->
 def test_pending_alerts_are_listed_separately(viewer: Client, row: Cluster) -> None:
     create_lagging_alert(row, "orders", state=Alert.State.PENDING, fired=None)
     text = viewer.get(ALERTS_URL).content.decode()
-    assert "A replica of orders" in text.partition("other alert")[2]
+    assert "A replica of orders" in text.partition("Other alerts")[2]
     assert 'data-firing="0"' in text
 
 

@@ -259,9 +259,13 @@ def sent_texts() -> list[str]:
     return [notification.payload["text"] for notification in Notification.objects.order_by("pk")]
 
 
-@pytest.mark.parametrize("names", [("second", "first"), ("second",)], ids=["added", "replaced"])
+@pytest.mark.parametrize(
+    ("names", "subject"),
+    [(("second", "first"), "2 shovels are"), (("second",), "1 shovel is")],
+    ids=["added", "replaced"],
+)
 def test_a_further_failing_shovel_is_notified(
-    shovel_clock: Clock, fake: FakeCluster, names: tuple[str, ...]
+    shovel_clock: Clock, fake: FakeCluster, names: tuple[str, ...], subject: str
 ) -> None:
     alert = fail_shovels(fake, shovel_clock, *names)
     shovel_clock.evaluate(100)
@@ -269,7 +273,7 @@ def test_a_further_failing_shovel_is_notified(
     assert alert.acknowledged_by is None
     assert sent_texts() == [
         "1 shovel is not forwarding messages. Affected: first.",
-        f"{len(names)} shovels are not forwarding messages. Affected: {', '.join(names)}.",
+        f"{subject} not forwarding messages. Affected: {', '.join(names)}.",
     ]
 
 
