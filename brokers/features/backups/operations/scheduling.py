@@ -345,7 +345,8 @@ def archive_warnings(row: models.Cluster, params: ArchiveParameters) -> Iterator
             yield _("Point-in-time recovery will not be possible for any time from now on.")
     elif (
         current.pk is not None
-        and (params.keep_days or current.keep_days) < current.keep_days
+        and params.keep_days
+        and params.keep_days < current.keep_days
         and not params.new
     ):
         yield ngettext(
@@ -367,8 +368,10 @@ def _archive_lines(current: Archive, params: ArchiveParameters) -> Iterator[str]
         "Changes to all durable queues are archived continuously and retained for %(retention)s. Busy "
         "queues get a new base snapshot every %(interval)s."
     ) % {
-        "retention": format_plural("%(count)s day", "%(count)s days", params.keep_days),
-        "interval": format_plural("%(count)s hour", "%(count)s hours", params.base_hours),
+        "retention": format_plural("%(count)s day", "%(count)s days", params.keep_days or current.keep_days),
+        "interval": format_plural(
+            "%(count)s hour", "%(count)s hours", params.base_hours or current.base_hours
+        ),
     }
 
 
