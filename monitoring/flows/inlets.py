@@ -14,6 +14,7 @@ from brokers.domain.types import DEFAULT_EXCHANGE_NAME
 from brokers.text.naming import escape_for_storage
 from monitoring.flows.history import ChangeLog, measure_rates, remember
 from monitoring.flows.problems import STEP_S, TOLERANCES, Change, Problem, Reason, name_application_keys
+from monitoring.flows.rhythm import HISTORY_S
 from monitoring.flows.shares import Interval, Ledger
 from monitoring.timeseries.subject import subject_of_queue
 
@@ -24,6 +25,7 @@ MAX_QUEUES: Final = 100
 MAX_COMPARED_QUEUES: Final = 8
 MAX_NAMES: Final = 4
 MIN_ESTABLISHED_MESSAGES: Final = 20
+SHORT_HISTORY_S: Final = 300.0
 
 
 def name_inlet(vhost: str, exchange: str, application: str = "") -> str:
@@ -92,6 +94,15 @@ class Inlet(Struct):
             return False
         self.is_diverting_by_design |= self.total < MIN_ESTABLISHED_MESSAGES
         return self.is_diverting_by_design
+
+    def is_obsolete(self, at: float, *, feeds_flow: bool) -> bool:
+        """Return whether the inlet has been quiet for longer than its history is useful.
+
+        Clients that choose a new name for each exchange or connection create an inlet each time. These must
+        not displace the history of a job that runs once a day.
+        """
+        has_history = feeds_flow or bool(self.strays) or self.total >= MIN_ESTABLISHED_MESSAGES
+        return at - self.at > (HISTORY_S if has_history else SHORT_HISTORY_S)
 
     def has_narrowed(self, route: Route, queue: str) -> bool:
         """Return whether ``route`` is one that led to ``queue``, except that it reaches only the other queues."""

@@ -22,7 +22,6 @@ from monitoring.flows.memory import Memory
 from monitoring.flows.observations import Observation
 from monitoring.flows.problems import STEP_S, Problem
 from monitoring.flows.report import find_problems
-from monitoring.flows.rhythm import HISTORY_S
 from monitoring.flows.tasks import find_max_retries
 from monitoring.timeseries.subject import queue_of_subject, subject_of_queue
 
@@ -145,9 +144,10 @@ class FlowTracker:
             new_routes += ((subject, inlet, route) for route in inlet.observe(at, routes, is_consumed))
         for subject, inlet, route in nlargest(MAX_NEW_ROUTES, new_routes, key=lambda item: item[2].count):
             changes.read_new_route(subject, inlet, route)
+        feeding = {subject for flow in self.memory.flows.values() for subject in flow.inlets}
         for subject, inlet in list(inlets.items()):
             inlet.ledger.end_excursions(at)
-            if at - inlet.at > HISTORY_S:
+            if inlet.is_obsolete(at, feeds_flow=subject in feeding):
                 del inlets[subject]
         if observation.traffic is not None and observation.traffic.is_complete:
             self._count_produced(observation.traffic.routes, steps)

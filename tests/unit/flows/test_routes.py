@@ -10,6 +10,7 @@ import pytest
 from brokers.adapters.interfaces.clients import BindingChange, ClientAction, Route
 from brokers.domain.refusals import Refusal
 from brokers.embedded.engine.control.rows import Evidence
+from monitoring.flows.inlets import SHORT_HISTORY_S
 from monitoring.flows.observations import Plan
 from monitoring.flows.report import MAX_PROBLEMS_PER_METRIC
 from monitoring.flows.texts import Explanation
@@ -319,3 +320,13 @@ def test_unrelated_problems_do_not_hide_a_deleted_subscriber(broker: Broker) -> 
     )
     broker.run(300, [route("audit")])
     assert ("billing", "missed") in broker.reasons
+
+
+def test_names_that_clients_use_once_are_soon_forgotten() -> None:
+    broker = Broker(steady("reports"))
+    nightly = Route("/", "reports", "cron", "shop", "routed", 1, "daily", ("reports",))
+    broker.step([nightly, Route("/", "typo", "cron", "shop", "unroutable", 1, "daily")])
+    for number in range(100):
+        broker.step([Route("/", f"session-{number}", "web", "shop", "routed", 1, "", (f"reply-{number}",))])
+    broker.run(SHORT_HISTORY_S + 60, [])
+    assert set(broker.tracker.memory.inlets) == {"reports", "typo"}
