@@ -1,6 +1,6 @@
-"""Read-only Django admin pages for alert rules, alerts and notifications.
+"""Django admin pages for allowed addresses, and read-only ones for alert rules, alerts and notifications.
 
-Changes are made on the console's own pages, which audit, confirm and preview them.
+The latter are changed on the console's own pages, which audit, confirm and preview them.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from brokers.admin import ReadOnly, ReadOnlyAdmin
 from monitoring.models import (
     Alert,
     AlertChange,
+    AllowedAddress,
     Channel,
     Delivery,
     MaintenanceWindow,
@@ -23,6 +24,7 @@ from monitoring.models import (
     Rule,
     Silence,
 )
+from monitoring.notifications import sender
 
 
 @admin.register(Rule)
@@ -80,6 +82,21 @@ class ChannelAdmin(ReadOnlyAdmin):
     list_display = ("name", "kind", "enabled", "created")
     list_filter = ("kind", "enabled")
     exclude = ("settings",)
+
+
+@admin.register(AllowedAddress)
+class AllowedAddressAdmin(admin.ModelAdmin):
+    """The private addresses that channels may use. The audit log records each addition and deletion."""
+
+    def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+        """Deny edits, whose audit events would not name the address that is no longer allowed."""
+        return False
+
+    def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
+        """Save the address, and retry the notifications that its refusal may have held back."""
+        super().save_model(request, obj, form, change)
+        for channel in Channel.objects.filter(failing_since__isnull=False):
+            sender.retry_waiting_notifications(channel)
 
 
 @admin.register(Route)

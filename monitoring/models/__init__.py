@@ -1,12 +1,13 @@
 """Models for metrics history, alert rules, alerts and notifications."""
 
 from monitoring.models.alerts import Alert, AlertChange, Heartbeat, MaintenanceWindow, Rule, Silence
-from monitoring.models.channels import Channel, Delivery, Notification, Route
+from monitoring.models.channels import AllowedAddress, Channel, Delivery, Notification, Route
 from monitoring.models.series import Block, Collection, FlowState, LatestValues, Series
 
 __all__ = (
     "Alert",
     "AlertChange",
+    "AllowedAddress",
     "Block",
     "Channel",
     "Collection",

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import uuid
+from ipaddress import ip_network
 
+from django.core.exceptions import ValidationError
 from django.db import models
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from brokers.framework.db.encrypted_fields import EncryptedJSONField
 from brokers.framework.db.name_fields import RedactedJSONField
+from brokers.system.network import safe_http
 from monitoring.models.alerts import Alert, AlertChange, Severity
 
 
@@ -41,6 +44,52 @@ class Channel(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+class AllowedAddress(models.Model):
+    """A private address or network to which webhook and chat channels may send."""
+
+    network = models.CharField(
+        _("address or network"),
+        max_length=50,
+        unique=True,
+        help_text=_(
+            "An IP address such as 10.1.2.3, or a network such as 10.1.0.0/16. Webhook and chat channels can "
+            "then send to all of its ports."
+        ),
+    )
+
+    class Meta:
+        ordering = ("network",)
+        verbose_name = _("allowed address")
+        verbose_name_plural = _("allowed addresses")
+
+    def __str__(self) -> str:
+        return self.network
+
+    def clean(self) -> None:
+        if not self.network:
+            return  # The field has reported its own error.
+        try:
+            network = ip_network(self.network)
+        except ValueError as error:
+            text = _("Enter an IP address such as 10.1.2.3, or a network such as 10.1.0.0/16.")
+            raise ValidationError({"network": text}) from error
+        first = network.network_address
+        last = network.broadcast_address
+        is_private = any(first in private and last in private for private in safe_http.PRIVATE_NETWORKS)
+        if not is_private or not safe_http.can_be_allowlisted(first):
+            text = _(
+                "Enter a private or loopback address. Public addresses are always allowed. Only "
+                "MQ_OUTGOING_ALLOWED can allow link-local addresses and cloud metadata services."
+            )
+            raise ValidationError({"network": text})
+        self.network = str(first if first == last else network)
+
+    @classmethod
+    def load_allowlist(cls) -> tuple[str, ...]:
+        """Return all networks. They are not cached, so that a change applies at once in every process."""
+        return tuple(cls.objects.values_list("network", flat=True))
 
 
 class Route(models.Model):

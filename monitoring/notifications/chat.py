@@ -14,6 +14,7 @@ from django.conf import settings as django_settings
 from django.utils.translation import gettext as _
 
 from brokers.system.secret_url import SecretUrl
+from monitoring.models import AllowedAddress
 from monitoring.notifications.channel_settings import ChannelSettings
 from monitoring.notifications.chat_process import ChatMessage, ChatRequest, ChatResponse
 from monitoring.notifications.message import AlertMessage, DeliveryError
@@ -62,7 +63,9 @@ def send(settings: ChannelSettings, message: AlertMessage) -> str:
 
 
 def _run_subprocess(url: str, message: ChatMessage | None = None) -> ChatResponse:
-    request = ChatRequest(url, message, tuple(django_settings.MQ_OUTGOING_ALLOWED))
+    request = ChatRequest(
+        url, message, tuple(django_settings.MQ_OUTGOING_ALLOWED), AllowedAddress.load_allowlist()
+    )
     environment = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
     try:
         process = subprocess.run(

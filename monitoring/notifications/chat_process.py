@@ -65,6 +65,8 @@ class ChatRequest:
     message: ChatMessage | None = None
     allowed: tuple[str, ...] = ()
     """The value of ``MQ_OUTGOING_ALLOWED``."""
+    allowlist: tuple[str, ...] = ()
+    """The networks that an administrator has allowed in the console."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,12 +88,12 @@ def main() -> None:
 def handle_request(request: ChatRequest, services: frozenset[str] = ALLOWED_SERVICES) -> ChatResponse:
     """Validate the URL, and send the message if the request contains one."""
     try:
-        service = find_service(request.url, services)
+        service = find_service(request.url, services, request.allowlist)
     except ChatUrlRejected as error:
         return ChatResponse(ok=False, detail=str(error), is_permanent=True)
     if request.message is None:
         return ChatResponse(ok=True, detail=str(service.service_name))
-    restrict_name_resolution()
+    restrict_name_resolution(request.allowlist)
     log = _RedactingHandler(request.url)
     logger = logging.getLogger("apprise")
     logger.handlers = [log]
@@ -110,7 +112,7 @@ def _notify(service: Any, message: ChatMessage) -> bool:
     return bool(sender.notify(title=message.title, body=message.body, notify_type=NotifyType(message.type)))
 
 
-def restrict_name_resolution() -> None:
+def restrict_name_resolution(allowlist: safe_http.Allowlist = ()) -> None:
     """Patch ``socket.getaddrinfo`` so that names resolve only to allowed addresses."""
     original_getaddrinfo = socket.getaddrinfo
 
@@ -118,7 +120,7 @@ def restrict_name_resolution() -> None:
         addresses = original_getaddrinfo(host, port, *args, **kwargs)
         name = host.decode() if isinstance(host, bytes) else str(host)
         try:
-            safe_http.resolve(name, 0, lambda _host, _port: addresses)
+            safe_http.resolve(name, 0, lambda _host, _port: addresses, allowlist=allowlist)
         except safe_http.AddressRefused as error:
             raise socket.gaierror(socket.EAI_FAIL, str(error)) from error
         return addresses
@@ -126,7 +128,7 @@ def restrict_name_resolution() -> None:
     socket.getaddrinfo = checked_getaddrinfo
 
 
-def find_service(url: str, services: frozenset[str]) -> Any:
+def find_service(url: str, services: frozenset[str], allowlist: safe_http.Allowlist = ()) -> Any:
     """Return the Apprise plugin for ``url``. Raises ``ChatUrlRejected``."""
     from apprise import Apprise, AppriseAsset
     from apprise.plugins import url_to_dict
@@ -154,7 +156,7 @@ def find_service(url: str, services: frozenset[str]) -> Any:
     host = urlsplit(url).hostname or ""
     if re.fullmatch(r"[0-9.]+|\[?[0-9a-fA-F:]*:[0-9a-fA-F:.]*\]?", host) or host == "localhost":
         try:
-            safe_http.resolve(host, 443)
+            safe_http.resolve(host, 443, allowlist=allowlist)
         except safe_http.AddressRefused as error:
             raise ChatUrlRejected(str(error)) from error
     return plugin

@@ -18,6 +18,7 @@ from django.utils.translation import gettext as _
 
 from brokers.system.network import safe_http
 from brokers.system.secret_url import SecretUrl
+from monitoring.models import AllowedAddress
 from monitoring.notifications import payload
 from monitoring.notifications.channel_settings import ChannelSettings
 from monitoring.notifications.message import AlertMessage, DeliveryError
@@ -32,7 +33,7 @@ TRANSIENT_STATUS_CODES: Final = (408, 425, 429)
 def check(settings: ChannelSettings) -> None:
     """Validate the channel settings. Raises ``ValueError`` with a message for the user."""
     try:
-        safe_http.check_url(settings.url)
+        safe_http.check_url(settings.url, allowlist=AllowedAddress.load_allowlist())
     except safe_http.AddressRefused as error:
         raise ValueError(str(error)) from error
     if len(settings.secret) < MIN_SECRET_LENGTH:
@@ -75,7 +76,9 @@ def send(settings: ChannelSettings, message: AlertMessage) -> str:
         SIGNATURE_HEADER: f"v1={sign(settings.secret, timestamp, body)}",
     }
     try:
-        response = safe_http.request("POST", url.reveal(), body, headers)
+        response = safe_http.request(
+            "POST", url.reveal(), body, headers, allowlist=AllowedAddress.load_allowlist()
+        )
     except safe_http.AddressRefused as error:
         raise DeliveryError(str(error), is_permanent=True) from error
     except safe_http.RequestFailed as error:

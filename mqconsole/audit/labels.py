@@ -27,6 +27,7 @@ CATEGORY_LABELS: Final = {
     "alerts": gettext_lazy("alerts"),
     "rules": gettext_lazy("alert rules"),
     "channels": gettext_lazy("notification channels"),
+    "addresses": gettext_lazy("allowed addresses"),
     "routes": gettext_lazy("notification routes"),
     "notifications": gettext_lazy("notifications"),
 }

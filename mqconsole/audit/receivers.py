@@ -15,6 +15,7 @@ from django.http import HttpRequest
 from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.models import Cluster, MaskingRule, Operation, RoleLimit
 from brokers.signals import action_performed, operation_state_changed
+from monitoring.models import AllowedAddress
 from mqconsole.accounts.client_ip import client_address
 from mqconsole.accounts.models import ApiToken
 from mqconsole.accounts.reauthentication import reauthenticated
@@ -39,7 +40,7 @@ def connect() -> None:
     failures_suppressed.connect(_on_failures_suppressed, dispatch_uid="audit.suppressed")
     reauthenticated.connect(_on_reauthenticated, dispatch_uid="audit.reauthenticated")
     post_init.connect(_remember_initial_values, sender=user, dispatch_uid="audit.remember")
-    for model in (user, Group, RoleLimit, ApiToken, Cluster, MaskingRule):
+    for model in (user, Group, RoleLimit, ApiToken, Cluster, MaskingRule, AllowedAddress):
         post_save.connect(_on_saved, sender=model, dispatch_uid=f"audit.saved.{model.__name__}")
         post_delete.connect(_on_deleted, sender=model, dispatch_uid=f"audit.deleted.{model.__name__}")
     for through, name in (
@@ -207,6 +208,7 @@ def _event_prefix(model: type[Any]) -> str:
         "ApiToken": "tokens",
         "Cluster": "clusters",
         "MaskingRule": "masking",
+        "AllowedAddress": "addresses",
     }[model.__name__]
 
 

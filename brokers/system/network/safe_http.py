@@ -2,7 +2,8 @@
 
 Users must not reach internal hosts through this machine. The host name is resolved once, every IP address is
 checked, and the connection is pinned to a checked address. Redirects are not followed, and time and size are
-limited. Private networks can be allowed with ``MQ_OUTGOING_ALLOWED``.
+limited. Private networks can be allowed with ``MQ_OUTGOING_ALLOWED``, or with the *allowlist* that an
+administrator maintains in the console for notification channels.
 """
 
 from __future__ import annotations
@@ -27,15 +28,40 @@ TIMEOUT_S: Final = 10.0
 """Time limit for the whole request, excluding name resolution."""
 MAX_RESPONSE_BYTES: Final = 64 * 1024
 """The rest of a response body is ignored."""
+MAX_NAMED_ADDRESSES: Final = 4
 HTTP_PORTS: Final = {"https": 443, "http": 80}
 """Default ports by URL scheme."""
 AMQP_PORTS: Final = {"amqps": 5671, "amqp": 5672}
 NAT64_NETWORKS: Final = (ip_network("64:ff9b::/96"), ip_network("64:ff9b:1::/48"))
 INTERNAL_NETWORKS: Final = (ip_network("fec0::/10"), ip_network("168.63.129.16/32"))
 """IPv6 site-local addresses and Azure's host services, which ``ipaddress`` reports as global."""
+PRIVATE_NETWORKS: Final = tuple(
+    ip_network(text)
+    for text in (
+        "10.0.0.0/8",
+        "172.16.0.0/12",
+        "192.168.0.0/16",
+        "100.64.0.0/10",
+        "127.0.0.0/8",
+        "fc00::/7",
+        "::1",
+    )
+)
+"""An allowlist admits only addresses in these networks, and therefore no link-local ones."""
+METADATA_NETWORKS: Final = (
+    ip_network("100.100.100.200/32"),  # Alibaba Cloud
+    ip_network("fd00:ec2::/32"),  # AWS
+    ip_network("fd20:ce::254/128"),  # Google Cloud
+    ip_network("fd00:c1::a9fe:a9fe/128"),  # Oracle Cloud
+    ip_network("fd00:a9fe:a9fe::1/128"),  # Akamai
+    ip_network("fd00:42::42/128"),  # Scaleway
+)
+"""The cloud metadata services in ``PRIVATE_NETWORKS``. They hand out credentials, so no allowlist admits them."""
 _HOST: Final = re.compile(r"[A-Za-z0-9._\-]+|\[[0-9A-Fa-f:.]+\]|[0-9A-Fa-f:.]+")
 
 Address = IPv4Address | IPv6Address
+Allowlist = Sequence[str] | None
+"""The networks that an administrator has allowed in the console, or None if only the variable applies."""
 Resolver = Callable[[str, int], Sequence[tuple[Any, ...]]]
 
 
@@ -75,7 +101,9 @@ def _getaddrinfo(host: str, port: int) -> Sequence[tuple[Any, ...]]:
     return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
 
 
-def resolve(host: str, port: int, resolver: Resolver = _getaddrinfo) -> tuple[str, ...]:
+def resolve(
+    host: str, port: int, resolver: Resolver = _getaddrinfo, *, allowlist: Allowlist = None
+) -> tuple[str, ...]:
     """Return the IP addresses of ``host``. Raises ``AddressRefused`` unless all are allowed.
 
     One disallowed address is enough to reject the host, because the owner of the DNS name controls which
@@ -89,19 +117,37 @@ def resolve(host: str, port: int, resolver: Resolver = _getaddrinfo) -> tuple[st
     if not addresses:
         raise AddressRefused(f"the host name {host!r:.100} has no IP address")
     for text in addresses:
-        if not is_allowed(ip_address(text)):
+        if not is_allowed(ip_address(text), allowlist):
             subject = text if host.lower() == text else f"{host:.100} resolves to {text}, which"
-            raise AddressRefused(
-                f"{subject} is not a public IP address. To allow it, an "
-                "administrator must add it to MQ_OUTGOING_ALLOWED"
-            )
+            raise AddressRefused(f"{subject} is not a public IP address. {_advise(addresses, allowlist)}")
     return addresses
 
 
-def is_allowed(address: Address) -> bool:
-    """Return whether ``address`` is public or in a network listed in ``MQ_OUTGOING_ALLOWED``."""
+def _advise(addresses: Sequence[str], allowlist: Allowlist) -> str:
+    """Return the instruction for allowing a host. It names all refused addresses, such as both of localhost."""
+    refused = [address for address in map(ip_address, addresses) if not is_allowed(address, allowlist)]
+    names = " and ".join(str(_embedded_ipv4(address)) for address in refused[:MAX_NAMED_ADDRESSES])
+    if allowlist is not None and all(map(can_be_allowlisted, refused)):
+        return (
+            f"To allow it, an administrator must add {names} under Settings > Notifications > Allowed "
+            "addresses. No restart is needed"
+        )
+    return f"To allow it, an administrator must add {names} to MQ_OUTGOING_ALLOWED and restart the console"
+
+
+def can_be_allowlisted(address: Address) -> bool:
+    """Return whether ``address`` is a private or loopback address, and not that of a cloud metadata service."""
+    inner = _embedded_ipv4(address)
+    is_private = any(inner in network for network in PRIVATE_NETWORKS)
+    return is_private and not any(inner in network for network in METADATA_NETWORKS)
+
+
+def is_allowed(address: Address, allowlist: Allowlist = None) -> bool:
+    """Return whether ``address`` is public, or in a network of ``MQ_OUTGOING_ALLOWED`` or ``allowlist``."""
     inner = _embedded_ipv4(address)
     networks = [ip_network(text, strict=False) for text in settings.MQ_OUTGOING_ALLOWED]
+    if allowlist and can_be_allowlisted(address):
+        networks += map(ip_network, allowlist)
     if any(inner in network for network in networks):
         return True
     return all(_is_public(candidate) for candidate in (address, inner))
@@ -133,7 +179,11 @@ def _is_public(address: Address) -> bool:
 
 
 def check_url(
-    url: str, resolver: Resolver = _getaddrinfo, schemes: Mapping[str, int] = HTTP_PORTS
+    url: str,
+    resolver: Resolver = _getaddrinfo,
+    schemes: Mapping[str, int] = HTTP_PORTS,
+    *,
+    allowlist: Allowlist = None,
 ) -> CheckedAddress:
     """Validate and resolve ``url``. Raises ``AddressRefused``. Also use it to validate forms."""
     if len(url) > 2000 or any(not c.isprintable() or c.isspace() for c in url):
@@ -157,7 +207,7 @@ def check_url(
     if port == 0:
         raise AddressRefused("invalid URL: port 0 is not allowed")
     path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-    return CheckedAddress(parts.scheme, host, port, path, resolve(host, port, resolver))
+    return CheckedAddress(parts.scheme, host, port, path, resolve(host, port, resolver, allowlist=allowlist))
 
 
 def connect(target: CheckedAddress, timeout: float = TIMEOUT_S) -> socket.socket:
@@ -194,6 +244,7 @@ def request(
     timeout: float = TIMEOUT_S,
     max_bytes: int = MAX_RESPONSE_BYTES,
     resolver: Resolver = _getaddrinfo,
+    allowlist: Allowlist = None,
 ) -> Response:
     """Send an HTTP request and return the response.
 
@@ -201,7 +252,7 @@ def request(
         AddressRefused: If the URL is rejected; nothing was sent.
         RequestFailed: If there is no usable response.
     """
-    target = check_url(url, resolver)
+    target = check_url(url, resolver, allowlist=allowlist)
     deadline = time.monotonic() + timeout
     connection = _PinnedConnection(target, timeout)
     try:

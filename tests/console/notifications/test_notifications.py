@@ -300,7 +300,7 @@ def test_slow_unreachable_and_blocked_receivers_are_logged(
     details = list(Delivery.objects.order_by("pk").values_list("detail", flat=True))
     assert "timed out" in details[0]
     assert "refused" in details[1]
-    assert "MQ_OUTGOING_ALLOWED" in details[2]
+    assert "Allowed addresses" in details[2]
     assert SECRET not in str(details) + str(channel)
 
 

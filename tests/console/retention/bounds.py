@@ -45,7 +45,8 @@ BOUNDED: Final = {
             "accounts.User auth.Group brokers.Archive brokers.Cluster brokers.MaskingRule brokers.MessageSchema "
             "brokers.RoleLimit monitoring.Channel monitoring.Route monitoring.Rule socialaccount.SocialApp "
             "brokers.TaskSubscription django_celery_beat.ClockedSchedule django_celery_beat.CrontabSchedule "
-            "django_celery_beat.IntervalSchedule django_celery_beat.PeriodicTask django_celery_beat.SolarSchedule"
+            "django_celery_beat.IntervalSchedule django_celery_beat.PeriodicTask django_celery_beat.SolarSchedule "
+            "monitoring.AllowedAddress"
         ),
         "A limited number of rows per user.": (
             "account.EmailAddress accounts.ProviderGrant brokers.SavedView mfa.Authenticator "

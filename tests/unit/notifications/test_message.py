@@ -270,6 +270,7 @@ def test_apprise_runs_in_a_process_without_secrets(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setenv("MQ_SECRET_KEY", "a secret")
     monkeypatch.setattr(chat.subprocess, "run", run)
+    monkeypatch.setattr(chat.AllowedAddress, "load_allowlist", tuple)
     with pytest.raises(ValueError, match="Cannot run Apprise"):
         chat.check(ChannelSettings(url=SLACK))
     assert "MQ_SECRET_KEY" not in captured
