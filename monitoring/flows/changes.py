@@ -29,7 +29,8 @@ class ChangeReader:
 
     def read_action(self, action: ClientAction) -> None:
         key = action.vhost, action.queue
-        if (flow := self._memory.flows.get(key)) is None:
+        # A summary is reported again whenever it grows, and names only its first queue.
+        if action.omitted or (flow := self._memory.flows.get(key)) is None:
             return
         if action.act == "consumes" and flow.ledger.intervals and flow.was_consumed:
             flow.changes.add(Change(action.at, "consumers_restarted", action.name or action.user))

@@ -15,6 +15,7 @@ from brokers.embedded.engine.control.rows import SLOW_AFTER_S as SLOW_AFTER_S
 from brokers.embedded.engine.control.rows import STUCK_AFTER_S as STUCK_AFTER_S
 from brokers.embedded.engine.control.rows import Channel, Client, ClientAction, Connection, Consumer
 from brokers.embedded.engine.control.rows import ConnectionState as ConnectionState
+from brokers.embedded.engine.control.rows import OmittedActions as OmittedActions
 from brokers.embedded.engine.control.rows import RefusedData as RefusedData
 from brokers.embedded.engine.control.traffic_rows import UNKNOWN_EXCHANGE as UNKNOWN_EXCHANGE
 from brokers.embedded.engine.control.traffic_rows import BindingChange as BindingChange
@@ -78,7 +79,7 @@ class Clients(ABC):
     def queue_events(self, since: float) -> Sequence[ClientAction]:
         """Return the actions of clients on queues, such as deletions, after the Unix time ``since``.
 
-        The result is empty if the cluster does not record them.
+        A row with ``omitted`` is the summary of many actions. The result is empty if the cluster records none.
         """
         return ()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from brokers.adapters.interfaces.clients import ClientAction
+from brokers.adapters.interfaces.clients import ClientAction, OmittedActions
 from brokers.domain.refusals import Refusal, label_target, list_refusals
 from brokers.domain.types import Node
 from brokers.text.formatting import duration
@@ -88,6 +88,25 @@ def describe_action(action: ClientAction) -> str:
     if action.messages:
         text += format_plural(", with %(count)s message", ", with %(count)s messages", action.messages)
     return text + _(".")
+
+
+def describe_omitted(first: ClientAction, omitted: OmittedActions) -> str:
+    """Describe the summary of the actions that exceeded their quota."""
+    text = format_plural(
+        "%(count)s action of %(user)s in virtual host %(vhost)s is not listed, because there were too many "
+        "similar ones.",
+        "%(count)s similar actions of %(user)s in virtual host %(vhost)s within %(time)s are not listed, "
+        "because there were too many.",
+        omitted.count,
+        user=first.user,
+        vhost=first.vhost,
+        time=duration(max(1.0, omitted.last_at - first.at)),
+    )
+    if omitted.messages:
+        text += " " + format_plural(
+            "This removed %(count)s message.", "This removed %(count)s messages.", omitted.messages
+        )
+    return text + " " + _("The first: {action}").format(action=describe_action(first))
 
 
 def describe_refusal(refusal: Refusal) -> str:

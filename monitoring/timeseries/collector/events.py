@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import time
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from django.utils import timezone
 
-from brokers.adapters.interfaces.clients import ClientAction
-from brokers.domain.refusals import Refusal, list_refusals
-from brokers.domain.types import Node, Queue
-from brokers.framework.live.client_texts import describe_action, describe_refusal
+from brokers.adapters.interfaces.clients import ClientAction, OmittedActions
+from brokers.domain.refusals import Refusal
+from brokers.domain.types import Queue
+from brokers.framework.live.client_texts import describe_action, describe_omitted, describe_refusal
 from brokers.models import Cluster, Event
 from brokers.text.formatting import duration, millis
 from brokers.text.naming import queue_name
@@ -24,6 +25,7 @@ from monitoring.timeseries.collector.outages import Outage, OutageTracker
 
 MAX_EVENT_AGE: Final = timedelta(minutes=10)
 """Events older than this are ignored: either they are already recorded, or no collector was running then."""
+MIN_REFUSAL_INTERVAL_S: Final = 600.0
 FAILOVER_RECORD_DELAY_S: Final = 2.0
 """A leader change is recorded after this delay, when it is known whether a node outage caused it."""
 
@@ -48,11 +50,11 @@ def load_outages(cluster: Cluster) -> OutageTracker:
 def record_events(
     cluster: Cluster,
     queues: Iterable[Queue],
-    actions: Iterable[ClientAction] = (),
+    actions: Sequence[ClientAction] = (),
     outages: Sequence[Outage] = (),
-    nodes: Iterable[Node] = (),
+    refusals: Iterable[Refusal] = (),
 ) -> None:
-    """Record each queue's last leader change, the client ``actions``, the ``outages`` and the nodes' refusals.
+    """Record each queue's last leader change, the client ``actions``, the ``outages`` and the ``refusals``.
 
     Events are deduplicated by queue and time. The event of an outage is updated as its effects become known.
     """
@@ -61,8 +63,8 @@ def record_events(
     recorded = set(cluster.events.filter(started__gte=cutoff).values_list("vhost", "subject", "started"))
     candidates = [
         *_failover_events(cluster, queues, cutoff, outages),
-        *(_client_event(cluster, action) for action in actions),
-        *(_refusal_event(cluster, row) for row in list_refusals(nodes) if row.reason != "probe"),
+        *(_client_event(cluster, action) for action in actions if action.omitted is None),
+        *(_refusal_event(cluster, row) for row in refusals if row.reason != "probe"),
     ]
     Event.objects.bulk_create(
         event
@@ -73,6 +75,50 @@ def record_events(
     )
     for outage in outages:
         _record_outage(cluster, outage)
+    for action in actions:
+        if action.omitted is not None:
+            _record_summary(cluster, action, action.omitted)
+
+
+class RefusalEpisodes:
+    """Selects the refusals that deserve an event.
+
+    A node restarts a refusal after each change of its target, so a client that keeps recreating one queue would
+    otherwise cause an event in every poll. The node's quotas bound the number of targets.
+    """
+
+    def __init__(self) -> None:
+        self._started: dict[tuple[str, ...], float] = {}
+
+    def select(self, refusals: Iterable[Refusal], now: float) -> list[Refusal]:
+        """Return ``refusals`` without those that have restarted within ``MIN_REFUSAL_INTERVAL_S``."""
+        self._started = {
+            key: at for key, at in self._started.items() if abs(now - at) < MIN_REFUSAL_INTERVAL_S
+        }
+        selected = []
+        for row in refusals:
+            key = row.user, row.vhost, row.reason, row.resource, row.target
+            if self._started.setdefault(key, row.first_at) == row.first_at:
+                selected.append(row)
+        return selected
+
+
+def _record_summary(cluster: Cluster, first: ClientAction, omitted: OmittedActions) -> None:
+    """Create or update the event of a summary. It names no queue, so the timeline does not collapse it."""
+    # The time identifies the event. Its microseconds distinguish it from the others of the same millisecond.
+    identity = ascii((first.vhost, first.user, first.act, first.resource, first.peer))
+    started = _to_datetime(first.at) + timedelta(microseconds=2 + zlib.crc32(identity.encode()) % 998)
+    Event.objects.update_or_create(
+        cluster=cluster,
+        subject="",
+        node="",
+        started=started,
+        defaults={"severity": _severity_of(first), "text": describe_omitted(first, omitted)},
+    )
+
+
+def _severity_of(action: ClientAction) -> Event.Severity:
+    return Event.Severity.WARNING if action.act in ("deleted", "purged") else Event.Severity.INFO
 
 
 def _describe(outage: Outage) -> str:
@@ -155,12 +201,10 @@ def _failover_events(
 
 def _client_event(cluster: Cluster, action: ClientAction) -> Event:
     queue = queue_name(action.vhost, action.queue) if action.resource == "queue" else ""
-    is_destructive = action.act in ("deleted", "purged")
-    severity = Event.Severity.WARNING if is_destructive else Event.Severity.INFO
     subject = {"subject": queue, "vhost": action.vhost, "queue": action.queue} if queue else {}
     return Event(
         cluster=cluster,
-        severity=severity,
+        severity=_severity_of(action),
         text=describe_action(action),
         started=_to_datetime(action.at),
         **subject,

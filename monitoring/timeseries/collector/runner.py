@@ -14,6 +14,7 @@ from brokers.adapters.interfaces.clients import ClientAction
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
 from brokers.adapters.statistics import total
 from brokers.domain.errors import ClusterError
+from brokers.domain.refusals import list_refusals
 from brokers.domain.types import Queue, QueueKey
 from brokers.framework.db import leases
 from brokers.framework.db.polling import recycle_connection
@@ -72,6 +73,7 @@ class Collector:
         self._lease_token = leases.new_token()
         self._sampler = Sampler()
         self._outages = OutageTracker()
+        self._refusals = events.RefusalEpisodes()
         self._dead_letters = _DeadLetterQueues(cluster)
         self._flows: FlowObserver | None = None
         """Created under the lease, so that it continues the previous collector's history."""
@@ -245,8 +247,8 @@ class Collector:
         queues = changes.state.queues.copy()
         with self._lock:
             outages = self._outages.update_effects(now, queues)
-        nodes = changes.state.nodes.copy().values()
-        events.record_events(self._cluster, queues.values(), actions, outages, nodes)
+        refusals = self._refusals.select(list_refusals(changes.state.nodes.copy().values()), now)
+        events.record_events(self._cluster, queues.values(), actions, outages, refusals)
         metrics = backups.backup_metrics(self._cluster, now) | site_metrics(self._cluster)
         count = self._dead_letters.count(queues)
         if count is not None:

@@ -11,7 +11,7 @@ from django.contrib.auth.models import Group
 from django.test import Client
 
 from brokers.adapters.interfaces.clients import ClientAction, Route
-from brokers.domain.refusals import Refusal
+from brokers.domain.refusals import Refusal, list_refusals
 from brokers.models import Cluster, RoleLimit
 from monitoring.alerts import actions
 from monitoring.alerts.descriptions import explain, find_cause
@@ -61,7 +61,7 @@ def test_attempts_on_different_nodes_raise_one_alert(
     assert "recurring_refusals" not in node_summary_values([node(1)])
     fake.put(*(node(n + 1, refusals=(replace(refusal("invoices"), burst_ages=(60 * n,)),)) for n in range(3)))
     for _ in range(2):
-        record_events(row, (), nodes=fake.nodes.values())
+        record_events(row, (), refusals=list_refusals(fake.nodes.values()))
     alert = firing_text(FlowClock(row, fake), "clients-refused")
     assert "Declare it again" in find_cause(explain(Alert.objects.get(rule__slug="clients-refused")), None)[1]
     pages = [

@@ -10,7 +10,8 @@ from django.template import Context, Template
 from django.test import Client
 from django.utils import translation
 
-from brokers.adapters.interfaces.clients import ClientAction
+from brokers.adapters.interfaces.clients import ClientAction, OmittedActions
+from brokers.domain.refusals import Refusal
 from brokers.domain.types import LeaderChange
 from brokers.embedded.engine.control.rows import ChangeAction, ChangedResource
 from brokers.framework.live import client_texts
@@ -65,6 +66,27 @@ def test_api_change_is_recorded_with_the_user_and_is_not_an_outage(row: Cluster)
         == "ops from 10.0.0.5:5123 (HTTP API) deleted policy ttl in virtual host shop."
     )
     assert not events.load_outages(row).update_effects(time.time(), {})
+
+
+def test_a_summary_is_one_event_that_grows(row: Cluster) -> None:
+    at = time.time() - 1800
+    deletion = ClientAction(at, "deleted", "/", "job-7", "app", "")
+    for count in (2, 4311):
+        summary = replace(deletion, omitted=OmittedActions(count=count, messages=5, last_at=at + 20))
+        events.record_events(row, (), (summary, replace(summary, user="ada")))
+    assert Event.objects.count() == 2
+    assert Event.objects.get(text__contains="of app").text == (
+        "4,311 similar actions of app in virtual host / within 20 s are not listed, because there were too many. "
+        "This removed 5 messages. The first: app deleted job-7."
+    )
+
+
+def test_a_refusal_that_keeps_restarting_is_selected_once_per_interval() -> None:
+    episodes = events.RefusalEpisodes()
+    refusal = Refusal("app", "/", "not_found", "queue", "job")
+    times = range(0, 2 * int(events.MIN_REFUSAL_INTERVAL_S), 10)
+    selected = [at for at in times if episodes.select([replace(refusal, first_at=at)], at)]
+    assert selected == [0, events.MIN_REFUSAL_INTERVAL_S]
 
 
 def test_cli_change_is_recorded_without_an_address(row: Cluster) -> None:

@@ -997,6 +997,16 @@ class Client:
 
 
 @dataclass(frozen=True, slots=True)
+class OmittedActions:
+    """The actions of one kind, user and virtual host that exceeded their quota on a node within one hour."""
+
+    count: int
+    messages: int
+    """The number of messages that they removed, as far as it is known."""
+    last_at: float
+
+
+@dataclass(frozen=True, slots=True)
 class ClientAction:
     """An action of an AMQP client on a queue, or a change through the HTTP API. ``at`` is in Unix seconds."""
 
@@ -1015,6 +1025,8 @@ class ClientAction:
     resource: ChangedResource = "queue"
     target: str = ""
     """The name of the changed resource."""
+    omitted: OmittedActions | None = None
+    """Set if this row is a summary, which grows until its hour ends. The other fields describe its first action."""
 
 
 REFUSAL_BURST_S: Final = 10

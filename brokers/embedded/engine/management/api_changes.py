@@ -13,7 +13,7 @@ from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import Params
 from brokers.embedded.engine.control.rows import ClientAction
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
-from brokers.embedded.engine.core.metadata.topology import DEFAULT_VHOST
+from brokers.embedded.engine.core.metadata.topology import DEFAULT_VHOST, QueueInfo
 from brokers.embedded.engine.node.cluster.rpc import RpcDispatcher
 from brokers.embedded.engine.node.listeners.client_activity import MAX_NAME_CHARS, ClientActivity
 from brokers.embedded.engine.node.observers import observer
@@ -39,15 +39,29 @@ class RecordedCalls:
             return await self._calls.call(method, params)
         command = api.COMMANDS[method].from_params(params)
         generation = self._metadata.generation
+        queue = self._find_queue_to_delete(command)
         result = await self._calls.call(method, params)
         # Provisioning tools repeat their requests. A request that changed nothing is not an event.
         if command.actor and (not event.is_metadata or self._metadata.generation != generation):
-            self._record(event, command, result, command.actor)
+            self._record(event, command, result, command.actor, queue)
         return result
 
+    def _find_queue_to_delete(self, command: api.Command[Any]) -> QueueInfo | None:
+        if not isinstance(command, api.DeleteQueue):
+            return None
+        vhost = self._metadata.state.vhosts.get(command.vhost)
+        return None if vhost is None else vhost.queues.get(command.name)
+
     @observer
-    def _record(self, change: api.Event, command: api.Command[Any], result: object, actor: api.Actor) -> None:
-        self._activity.record_api_change(_describe(change, command, result, actor))
+    def _record(
+        self,
+        change: api.Event,
+        command: api.Command[Any],
+        result: object,
+        actor: api.Actor,
+        queue: QueueInfo | None,
+    ) -> None:
+        self._activity.record_api_change(_describe(change, command, result, actor), queue)
 
 
 def _describe(change: api.Event, command: api.Command[Any], result: object, actor: api.Actor) -> ClientAction:

@@ -451,9 +451,7 @@ class ClientsApi(ManagementApi):
         )
 
     async def do_client_acts_here(self, command: api.ClientActionsHere) -> list[rows.ClientAction]:
-        activity = self._broker.activity
-        since = command.since
-        return [*activity.since(since), *activity.api_changes_since(since)]
+        return self._broker.activity.since(command.since)
 
     async def do_refused_data(self, command: api.ListRefusedData) -> Listing[rows.RefusedData]:
         answers, silent = await self._calls.call_all(api.RefusedDataHere())

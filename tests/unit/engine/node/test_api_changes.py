@@ -25,4 +25,4 @@ def test_other_call_names_its_vhost_even_if_it_is_the_default(command: api.Comma
     command.actor = api.Actor("ada")
     activity = ClientActivity(lambda: 0)
     asyncio.run(RecordedCalls(Mock(), AsyncMock(), activity).call(command.method, command.to_params()))
-    assert [row.target for row in activity.api_changes_since(0)] == [target]
+    assert [row.target for row in activity.since(0)] == [target]

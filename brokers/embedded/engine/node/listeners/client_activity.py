@@ -19,13 +19,15 @@ from brokers.embedded.engine.core.metadata import commands, events
 from brokers.embedded.engine.core.metadata.state_machine import Result
 from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, Exchange, QueueInfo
 from brokers.embedded.engine.core.recent import RecentDict
+from brokers.embedded.engine.node.listeners.action_log import ActionLog
 from brokers.embedded.engine.node.observers import observer
 from brokers.embedded.engine.safe_log import escape_field
 
 MAX_ENTRIES: Final = 500
-"""Number of recent actions retained. The limit applies separately to queue actions and consumer actions."""
-MAX_API_CHANGES: Final = 5000
-"""Number of recent changes through the HTTP API that are retained until the console collects them."""
+"""Number of actions remembered for deduplication, separately for queue actions and consumer actions."""
+LONG_LIVED_AFTER_S: Final = 600.0
+"""The deletion of an older queue is not churn. The topology's share of the memory bounds the rate of those."""
+CREATION_SAMPLE_INTERVAL_S: Final = 60.0
 MAX_NAME_CHARS: Final = 255
 DEDUPLICATION_WINDOW_S: Final = 60.0
 """A repeated action of a client is not recorded within this time. Some clients resubscribe for every message."""
@@ -48,7 +50,11 @@ class ClientActivity:
         self._clock = clock
         self._queues: OrderedDict[Key, ClientAction] = OrderedDict()
         self._consumers: OrderedDict[Key, ClientAction] = OrderedDict()
-        self._api_changes: deque[ClientAction] = deque(maxlen=MAX_API_CHANGES)
+        self._log = ActionLog()
+        self._creations: deque[tuple[float, int]] = deque(
+            maxlen=int(LONG_LIVED_AFTER_S / CREATION_SAMPLE_INTERVAL_S) + 1
+        )
+        """The time and the group of the first queue that was created in each recent interval."""
         self._changes: dict[str, RecentDict[tuple[str, str], ClientAction]] = defaultdict(RecentDict)
         """The last change that can cause refusals, by kind of resource, and by its virtual host and name."""
 
@@ -74,6 +80,8 @@ class ClientActivity:
         for event in result.events[:MAX_ENTRIES]:
             if isinstance(event, events.QueueDeleted) and event.info.exclusive is None:
                 remember("deleted", "queue", event.info.vhost, event.info.name)
+            elif isinstance(event, events.QueueCreated):
+                self._sample_creation(event.info)
             elif isinstance(event, events.VHostDeleted):
                 remember("deleted", "vhost", "", event.name)
             for item in getattr(event, "removed", ()):
@@ -125,18 +133,27 @@ class ClientActivity:
         ]
 
     def since(self, at: float) -> list[ClientAction]:
-        """Return the actions at or after ``at`` (Unix time in seconds)."""
-        return [
-            row for entries in (self._queues, self._consumers) for row in entries.values() if row.at >= at
-        ]
+        """Return the actions and the changes through the HTTP API at or after ``at`` (Unix time in seconds)."""
+        return self._log.since(at)
 
-    def api_changes_since(self, at: float) -> list[ClientAction]:
-        """Return the changes through the HTTP API at or after ``at``."""
-        return [row for row in self._api_changes if row.at >= at]
+    def record_api_change(self, row: ClientAction, queue: QueueInfo | None = None) -> None:
+        """Record a change with the current time. ``queue`` is the queue that it has deleted, if any."""
+        self._append(replace(row, at=round(self._clock() / 1000, 3)), queue)
 
-    def record_api_change(self, row: ClientAction) -> None:
-        """Record a change with the current time."""
-        self._api_changes.append(replace(row, at=round(self._clock() / 1000, 3)))
+    def _append(self, row: ClientAction, queue: QueueInfo | None) -> None:
+        is_exempt = False
+        if queue is not None and row.act == "deleted" and (queue.durable or row.messages):
+            is_exempt = self._is_long_lived(queue, row.at)
+        self._log.append(row, is_exempt=is_exempt)
+
+    def _sample_creation(self, queue: QueueInfo) -> None:
+        now = self._clock() / 1000
+        if not self._creations or not 0 <= now - self._creations[-1][0] < CREATION_SAMPLE_INTERVAL_S:
+            self._creations.append((now, queue.group))
+
+    def _is_long_lived(self, queue: QueueInfo, now: float) -> bool:
+        """Compare groups, which are issued in ascending order. A queue older than this process is long-lived."""
+        return all(queue.group < group for at, group in self._creations if now - at < LONG_LIVED_AFTER_S)
 
     def wrap_callback(
         self,
@@ -205,14 +222,14 @@ class ClientActivity:
             # Celery does not name its connections. This name then appears in all lists, traces and alerts.
             connection.client_properties = {"connection_name": worker, **connection.client_properties}
         if not queue.is_temporary:
-            self._store(action, connection, queue.group, queue.name, messages=messages)
+            self._store(action, connection, queue.group, queue, messages=messages)
 
     def _store(
         self,
         action: QueueAction,
         connection: ClientConnection,
         subject: Hashable,
-        queue: str = "",
+        queue: QueueInfo | None = None,
         *,
         messages: int | None = None,
         resource: ChangedResource = "queue",
@@ -232,7 +249,7 @@ class ClientActivity:
             at=round(at, 3),
             act=action,
             vhost=connection.vhost,
-            queue=queue,
+            queue=queue.name if queue else "",
             user=connection.user,
             peer=peer,
             name=name[:MAX_NAME_CHARS] if isinstance(name, str) else "",
@@ -240,6 +257,7 @@ class ClientActivity:
             resource=resource,
             target=target,
         )
+        self._append(entries[key], queue)
         entries.move_to_end(key)
         if len(entries) > MAX_ENTRIES:
             entries.popitem(last=False)

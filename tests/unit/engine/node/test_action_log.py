@@ -1,0 +1,118 @@
+"""The quotas that bound the events of each owner."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from brokers.embedded.engine.control import api
+from brokers.embedded.engine.control.rows import ClientAction, OmittedActions
+from brokers.embedded.engine.core.metadata import events
+from brokers.embedded.engine.core.metadata.topology import QueueInfo
+from brokers.embedded.engine.management.api_changes import RecordedCalls
+from brokers.embedded.engine.node.listeners.action_log import (
+    APPLICATION_QUOTA,
+    MAX_ROWS,
+    MESSAGE_LOSS_QUOTA,
+    OWNER_QUOTA,
+    QUOTA_PERIOD_S,
+    ActionLog,
+)
+from brokers.embedded.engine.node.listeners.client_activity import LONG_LIVED_AFTER_S, ClientActivity
+
+CHURN = ClientAction(1.0, "deleted", "/", "job", "app", "10.0.0.5:5123", "churn")
+
+
+def churn(count: int, row: ClientAction = CHURN) -> ActionLog:
+    log = ActionLog()
+    for port in range(count):
+        log.append(replace(row, peer=f"10.0.0.5:{port}"))
+    return log
+
+
+def test_actions_above_the_quota_are_counted_in_one_summary() -> None:
+    log = churn(APPLICATION_QUOTA + 50)
+    log.append(replace(CHURN, at=30.0))
+    assert len(log.since(0)) == APPLICATION_QUOTA + 1
+    [summary] = log.since(20)
+    assert summary.at == CHURN.at
+    assert summary.omitted == OmittedActions(count=51, messages=0, last_at=30.0)
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        replace(CHURN, vhost="shop"),
+        replace(CHURN, user="ada"),
+        replace(CHURN, name="billing"),
+        replace(CHURN, peer="10.0.0.6:1"),
+        replace(CHURN, resource="policy"),
+        replace(CHURN, messages=1),
+        replace(CHURN, at=QUOTA_PERIOD_S),
+    ],
+)
+def test_churn_does_not_hide_other_actions(other: ClientAction) -> None:
+    log = churn(2 * OWNER_QUOTA)
+    log.append(other)
+    assert other in log.since(0)
+
+
+def test_new_connection_names_do_not_renew_the_quota() -> None:
+    log = ActionLog()
+    for number in range(2 * OWNER_QUOTA):
+        log.append(replace(CHURN, name=str(number)))
+    assert len(log.since(0)) == OWNER_QUOTA + 1
+
+
+def test_the_summary_counts_the_removed_messages() -> None:
+    log = churn(MESSAGE_LOSS_QUOTA + 2, replace(CHURN, messages=3))
+    assert log.since(0)[-1].omitted == OmittedActions(count=2, messages=6, last_at=CHURN.at)
+
+
+def test_a_full_log_drops_the_rows_of_the_largest_owner() -> None:
+    log = ActionLog()
+    quiet = replace(CHURN, user="ada")
+    log.append(quiet)
+    for _ in range(2 * MAX_ROWS):
+        log.append(CHURN, is_exempt=True)
+    assert len(log.since(0)) <= MAX_ROWS
+    assert log.since(0)[0] == quiet
+
+
+@pytest.mark.parametrize("is_api", [False, True])
+def test_the_deletion_of_a_long_lived_queue_is_always_listed(is_api: bool) -> None:
+    clock = Mock(return_value=0.0)
+    activity = ClientActivity(clock)
+    metadata = Mock(generation=0)
+
+    def create(name: str, group: int) -> QueueInfo:
+        queue = QueueInfo("/", name, True, False, None, {}, group)
+        activity.on_change(Mock(), Mock(events=[events.QueueCreated(queue)]))
+        return queue
+
+    def apply(*_: object) -> None:
+        metadata.generation += 1
+
+    def delete(queue: QueueInfo) -> None:
+        if is_api:
+            metadata.state.vhosts = {"/": Mock(queues={queue.name: queue})}
+            command = api.DeleteQueue(queue.name, actor=api.Actor("app"))
+            calls = RecordedCalls(metadata, Mock(call=AsyncMock(side_effect=apply)), activity)
+            asyncio.run(calls.call(command.method, command.to_params()))
+        else:
+            activity.record(
+                "deleted", Mock(vhost="/", user="app", peer="a:1", client_properties={}), queue, 0
+            )
+
+    orders = create("orders", 1)
+    clock.return_value = LONG_LIVED_AFTER_S * 1000
+    for group in range(2, APPLICATION_QUOTA + 12):
+        delete(create("job", group))
+    delete(orders)
+    *_, last, summary = activity.since(0)
+    assert last.queue == "orders"
+    assert summary.omitted is not None
+    assert summary.omitted.count == 10
