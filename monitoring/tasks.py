@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from datetime import datetime
-from typing import Final
 
 from celery import shared_task
 from django.db.models import Exists, OuterRef, QuerySet
@@ -22,8 +21,6 @@ from monitoring.notifications import sender
 
 logger = logging.getLogger(__name__)
 
-_channel_locks: Final[sender.ChannelLocks] = {}
-
 
 @shared_task(name=schedule.EVALUATION_TASK, time_limit=60)
 def evaluate_rules(now: datetime | None = None, remaining_s: float | None = None) -> float | None:
@@ -37,7 +34,7 @@ def evaluate_rules(now: datetime | None = None, remaining_s: float | None = None
 @shared_task(name=schedule.DELIVERY_TASK)
 def deliver_notifications() -> None:
     """Send the notifications that are due."""
-    sender.deliver_due(channel_locks=_channel_locks)
+    sender.deliver_due()
 
 
 @shared_task

@@ -188,9 +188,7 @@ def _run_worker(stop: threading.Event) -> None:
 
 WATCHER: Final[Mapping[str, Service]] = {
     "checks": watcher.run_checks,
-    # One serves the other channels while the other waits for a slow receiver.
-    "deliveries 1": watcher.run_deliveries,
-    "deliveries 2": watcher.run_deliveries,
+    "deliveries": watcher.run_deliveries,
     "dead man's switch": watcher.run_dead_mans_switch,
 }
 COLLECTOR: Final[Mapping[str, Service]] = {"collector": _run_collector}

@@ -7,11 +7,11 @@ its lease expires. It is unknown whether the message went out, so it is sent aga
 from __future__ import annotations
 
 import logging
-import threading
 import time
 import uuid
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
+from itertools import islice
 from random import SystemRandom
 from typing import Any, Final
 
@@ -36,46 +36,41 @@ logger = logging.getLogger(__name__)
 LEASE_DURATION: Final = timedelta(minutes=3)
 """Time for which a sender has exclusive use of a notification. It must exceed any delivery attempt."""
 MAX_RUN_TIME_S: Final = 60.0
-"""One call of ``deliver_due`` starts no new delivery attempts after this time."""
+"""One call of ``deliver_to`` starts no new delivery attempts after this time."""
 RATE_LIMIT_WINDOW: Final = timedelta(minutes=1)
+MAX_MESSAGES_PER_RUN: Final = 200
 MAX_NOTIFICATIONS_PER_RUN: Final = 2000
-"""The maximum number of notifications per channel that one call of ``deliver_due`` loads."""
+"""The maximum number of notifications that one call of ``deliver_to`` loads."""
 
-ChannelLocks = dict[int, threading.Lock]
-"""A lock for each channel, by its primary key."""
 State = Notification.State
 _random = SystemRandom()
 
 
-def deliver_due(limit: int = 200, channel_locks: ChannelLocks | None = None) -> int:
-    """Send up to ``limit`` messages and return the number of notifications delivered.
+def deliver_due(limit: int = MAX_MESSAGES_PER_RUN) -> int:
+    """Send up to ``limit`` messages to each channel in turn. Return the number of notifications delivered."""
+    return sum(deliver_to(channel, limit) for channel in sweep())
 
-    A channel that fails is skipped for the rest of this call and goes last in the next, so that it does not
-    delay other channels. Threads that share ``channel_locks`` skip each other's channels, so that a slow
-    receiver occupies only one of them.
-    """
-    started = time.monotonic()
+
+def sweep() -> list[Channel]:
+    """Enqueue due escalations and end obsolete notifications. Return the channels that have due ones."""
     _reset_future_times()
     _drop_for_disabled_channels()
     enqueue_due_escalations()
     _fail_expired()
+    return _due_channels()
+
+
+def deliver_to(channel: Channel, limit: int = MAX_MESSAGES_PER_RUN) -> int:
+    """Send up to ``limit`` messages, until one fails. Return the number of notifications delivered."""
+    started = time.monotonic()
     delivered = 0
-    locks = {} if channel_locks is None else channel_locks
-    for channel in _due_channels():
-        lock = locks.setdefault(channel.pk, threading.Lock())
-        if not lock.acquire(blocking=False):
-            continue
-        try:
-            for notifications in _batches(channel):
-                if limit <= 0 or time.monotonic() - started > MAX_RUN_TIME_S:
-                    break
-                limit -= 1
-                sent = _send(channel, notifications)
-                if sent is None:
-                    break
-                delivered += sent
-        finally:
-            lock.release()
+    for notifications in islice(_batches(channel), limit):
+        if time.monotonic() - started > MAX_RUN_TIME_S:
+            break
+        sent = _send(channel, notifications)
+        if sent is None:
+            break
+        delivered += sent
     return delivered
 
 

@@ -88,16 +88,16 @@ def test_a_failed_thread_ends_the_process(services: Services, fault: str, reason
     assert "most recent call first" in log.read_text()
 
 
-def test_a_slow_receiver_does_not_delay_other_channels(services: Services) -> None:
+def test_slow_receivers_do_not_delay_other_channels(services: Services) -> None:
     with Webhook() as slow, Webhook() as fast:
         slow.pause = safe_http.TIMEOUT_S
         services.start("services")
-        services.shell(NOTIFY_SCRIPT, urls=[slow.url, fast.url])
+        services.shell(NOTIFY_SCRIPT, urls=[f"{slow.url}?1", f"{slow.url}?2", f"{slow.url}?3", fast.url])
         fast.wait(2)
         attempts = services.rows("select 1 from monitoring_delivery where not ok")
         services.kill("services")
-        assert not attempts, "the second channel has waited for the first one's timeout"
-        assert len(slow.requests) <= 1
+        assert not attempts, "the last channel has waited for another one's timeout"
+        assert len(slow.requests) <= 3
     services.shell("from monitoring.models import Channel; Channel.objects.all().delete()")
 
 

@@ -13,17 +13,18 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from django.conf import settings
+from django.db import Error, connection
 from django.utils import timezone
 
 from brokers.framework.db.polling import prepare, repeat
 from brokers.system.network import safe_http
 from brokers.system.secret_url import SecretUrl
+from brokers.system.watchdog import Deadline
 from monitoring import heartbeats
 from monitoring.alerts.schedule import check_period_s
 from monitoring.alerts.watcher.checks import Watcher
-from monitoring.models import Notification, Route
-from monitoring.notifications import outbox
-from monitoring.tasks import deliver_notifications
+from monitoring.models import Channel, Notification, Route
+from monitoring.notifications import outbox, sender
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +32,10 @@ OUTBOX_POLL_INTERVAL_S: Final = 1.0
 """The interval for finding retries, and notifications that other processes have created."""
 OUTBOX_SWEEP_INTERVAL_S: Final = 5.0
 """The interval for finding due escalations, and notifications whose sender has died."""
+MAX_SENDERS: Final = 16
+"""The max number of channels that are sent to at the same time. Each takes a database connection."""
+MAX_CHAT_SENDERS: Final = 2
+"""Each of these runs an Apprise process, and a small container has no memory for more."""
 HEARTBEAT_INTERVAL_S: Final = 60.0
 """The time between requests to ``MQ_HEARTBEAT_URL``."""
 HEARTBEAT_RETRY_S: Final = 15.0
@@ -85,20 +90,57 @@ class DeadMansSwitch:
 
 
 class Deliveries:
-    """Runs the delivery task when it can have work. An idle call of ``poll`` costs one prepared query."""
+    """Sends to each channel in its own thread, so that slow receivers do not delay the others.
+
+    An idle call of ``poll`` costs one prepared query.
+    """
 
     def __init__(self) -> None:
         self._next_sweep = 0.0
+        self._senders: dict[Channel, threading.Thread] = {}
 
     def poll(self, now: float) -> None:
-        """Send the due notifications. ``now`` is the monotonic time. Raises ``django.db.Error``."""
+        """Start sending the due notifications. ``now`` is the monotonic time. Raises ``django.db.Error``."""
         if now >= self._next_sweep:
             self._next_sweep = now + OUTBOX_SWEEP_INTERVAL_S
             has_work = bool(_find_undelivered() or _find_escalations())
         else:
             has_work = bool(_find_undelivered()) and _has_due_notifications()
         if has_work:
-            deliver_notifications.apply(throw=True)
+            for channel in sender.sweep():
+                self._start_sender(channel)
+
+    def join(self) -> None:
+        """Wait for the attempts in progress."""
+        for thread in self._senders.values():
+            thread.join()
+
+    def _start_sender(self, channel: Channel) -> None:
+        """Start a sender if there is room. Otherwise, a later poll finds the channel again."""
+        self._senders = {busy: thread for busy, thread in self._senders.items() if thread.is_alive()}
+        if channel in self._senders or len(self._senders) >= MAX_SENDERS:
+            return
+        chat_senders = sum(busy.kind == Channel.Kind.APPRISE for busy in self._senders)
+        if channel.kind == Channel.Kind.APPRISE and chat_senders >= MAX_CHAT_SENDERS:
+            return
+        thread = threading.Thread(target=_send_to, args=(channel,), name=f"channel {channel.pk}", daemon=True)
+        thread.start()
+        self._senders[channel] = thread
+
+
+def _send_to(channel: Channel) -> None:
+    try:
+        with Deadline(f"sending to channel {channel}", sender.LEASE_DURATION.total_seconds()):
+            delivered = sender.deliver_to(channel)
+    except Error as error:
+        logger.warning("Sending to channel %s is waiting for the database: %s", channel, error)
+    except Exception:
+        logger.exception("Sending to channel %s failed and will be retried", channel)
+    else:
+        if delivered:
+            outbox.wake_sender()  # The next notification of the same alert has waited for this one.
+    finally:
+        connection.close()
 
 
 def _has_due_notifications() -> bool:
@@ -121,6 +163,7 @@ def run_deliveries(stop: threading.Event) -> None:
         return 0.0
 
     repeat(stop, "deliveries", deliver)
+    deliveries.join()
 
 
 def run_dead_mans_switch(stop: threading.Event) -> None:

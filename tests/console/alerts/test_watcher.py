@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from datetime import datetime, timedelta
 from unittest.mock import Mock
 
@@ -18,6 +19,7 @@ from monitoring.alerts.watcher.checks import Watcher
 from monitoring.alerts.watcher.service import (
     HEARTBEAT_INTERVAL_S,
     HEARTBEAT_RETRY_S,
+    MAX_CHAT_SENDERS,
     OUTBOX_SWEEP_INTERVAL_S,
     DeadMansSwitch,
     Deliveries,
@@ -101,8 +103,8 @@ def test_a_follow_up_message_of_1_0_0_is_accepted(row: Cluster, fake: FakeCluste
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("work", ["notification", "escalation"])
-def test_the_delivery_task_runs_only_with_work(work: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sender, "deliver_due", deliver := Mock())
+def test_the_outbox_is_swept_only_with_work(work: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "sweep", deliver := Mock(return_value=[]))
     deliveries = Deliveries()
     channel = Channel.objects.create(name="hook", kind="webhook")
     deliveries.poll(0)
@@ -114,6 +116,28 @@ def test_the_delivery_task_runs_only_with_work(work: str, monkeypatch: pytest.Mo
         Route.objects.create(channel=channel, after=60)
         deliveries.poll(OUTBOX_SWEEP_INTERVAL_S)
     deliver.assert_called_once()
+
+
+@pytest.mark.django_db
+def test_slow_channels_do_not_delay_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    kinds = ["webhook"] * 4 + ["apprise"] * (MAX_CHAT_SENDERS + 1)
+    for number, kind in enumerate(kinds):
+        Notification.objects.create(channel=Channel.objects.create(name=str(number), kind=kind), payload={})
+    respond = threading.Event()
+    started: list[str] = []
+
+    def deliver_slowly(channel: Channel) -> int:
+        started.append(channel.name)
+        respond.wait()
+        return 0
+
+    monkeypatch.setattr(sender, "deliver_to", deliver_slowly)
+    deliveries = Deliveries()
+    deliveries.poll(0)
+    deliveries.poll(1)
+    respond.set()
+    deliveries.join()
+    assert sorted(started) == [str(number) for number in range(4 + MAX_CHAT_SENDERS)]
 
 
 def test_pending_alert_fires_when_due(start: datetime, fake: FakeCluster) -> None:
