@@ -33,6 +33,7 @@ from brokers.system import watchdog
 from brokers.system.allocator import start_trimming
 from monitoring.alerts.watcher import service as watcher
 from monitoring.timeseries.collector import runner as collector
+from mqconsole import replacements
 from mqconsole.celery import app
 
 logger = logging.getLogger(__name__)
@@ -115,15 +116,16 @@ def run_in_background(services: Mapping[str, Service]) -> Iterator[None]:
     app.finalize()
     import_module(settings.ROOT_URLCONF)  # Notifications contain links, and must not wait for this import.
     start_trimming()
-    threads = ServiceThreads(services)
-    threads.start()
-    threading.Thread(target=threads.run_watchdog, name="watchdog", daemon=True).start()
-    _notify("READY=1")
-    try:
-        yield
-    finally:
-        _notify("STOPPING=1")
-        threads.stop()
+    with replacements.mark_running():
+        threads = ServiceThreads({**services, "replacements": replacements.run})
+        threads.start()
+        threading.Thread(target=threads.run_watchdog, name="watchdog", daemon=True).start()
+        _notify("READY=1")
+        try:
+            yield
+        finally:
+            _notify("STOPPING=1")
+            threads.stop()
 
 
 def _notify(state: str) -> None:
