@@ -16,7 +16,7 @@ from django.conf import settings
 from django.db import Error, connection
 from django.utils import timezone
 
-from brokers.framework.db.polling import prepare, repeat
+from brokers.framework.db.polling import MAX_BACKOFF_S, prepare, repeat
 from brokers.system.network import safe_http
 from brokers.system.secret_url import SecretUrl
 from brokers.system.watchdog import Deadline
@@ -98,6 +98,7 @@ class Deliveries:
     def __init__(self) -> None:
         self._next_sweep = 0.0
         self._senders: dict[Channel, threading.Thread] = {}
+        self._closing = threading.Event()
 
     def poll(self, now: float) -> None:
         """Start sending the due notifications. ``now`` is the monotonic time. Raises ``django.db.Error``."""
@@ -110,8 +111,9 @@ class Deliveries:
             for channel in sender.sweep():
                 self._start_sender(channel)
 
-    def join(self) -> None:
+    def close(self) -> None:
         """Wait for the attempts in progress."""
+        self._closing.set()
         for thread in self._senders.values():
             thread.join()
 
@@ -123,12 +125,14 @@ class Deliveries:
         chat_senders = sum(busy.kind == Channel.Kind.APPRISE for busy in self._senders)
         if channel.kind == Channel.Kind.APPRISE and chat_senders >= MAX_CHAT_SENDERS:
             return
-        thread = threading.Thread(target=_send_to, args=(channel,), name=f"channel {channel.pk}", daemon=True)
+        thread = threading.Thread(
+            target=_send_to, args=(channel, self._closing), name=f"channel {channel.pk}", daemon=True
+        )
         thread.start()
         self._senders[channel] = thread
 
 
-def _send_to(channel: Channel) -> None:
+def _send_to(channel: Channel, closing: threading.Event) -> None:
     try:
         with Deadline(f"sending to channel {channel}", sender.LEASE_DURATION.total_seconds()):
             delivered = sender.deliver_to(channel)
@@ -136,6 +140,7 @@ def _send_to(channel: Channel) -> None:
         logger.warning("Sending to channel %s is waiting for the database: %s", channel, error)
     except Exception:
         logger.exception("Sending to channel %s failed and will be retried", channel)
+        closing.wait(MAX_BACKOFF_S)
     else:
         if delivered:
             outbox.wake_sender()  # The next notification of the same alert has waited for this one.
@@ -163,7 +168,7 @@ def run_deliveries(stop: threading.Event) -> None:
         return 0.0
 
     repeat(stop, "deliveries", deliver)
-    deliveries.join()
+    deliveries.close()
 
 
 def run_dead_mans_switch(stop: threading.Event) -> None:

@@ -136,7 +136,7 @@ def test_slow_channels_do_not_delay_the_others(monkeypatch: pytest.MonkeyPatch) 
     deliveries.poll(0)
     deliveries.poll(1)
     respond.set()
-    deliveries.join()
+    deliveries.close()
     assert sorted(started) == [str(number) for number in range(4 + MAX_CHAT_SENDERS)]
 
 
