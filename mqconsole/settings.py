@@ -400,9 +400,14 @@ LOGGING = {
         },
         "json": {"()": "mqconsole.telemetry.logs.JsonFormatter"},
     },
-    "handlers": {"console": {"class": "logging.StreamHandler", "formatter": env.MQ_LOG_FORMAT}},
+    "handlers": {
+        "console": {"class": "logging.StreamHandler", "formatter": env.MQ_LOG_FORMAT, "filters": ["outage"]}
+    },
     "root": {"handlers": ["console"], "level": env.MQ_LOG_LEVEL.upper()},
-    "filters": {"denied": {"()": "mqconsole.telemetry.logs.PermissionDeniedFilter"}},
+    "filters": {
+        "denied": {"()": "mqconsole.telemetry.logs.PermissionDeniedFilter"},
+        "outage": {"()": "mqconsole.telemetry.logs.OutageFilter"},
+    },
     "loggers": {
         "django.request": {"filters": ["denied"]},
         "django.channels.server": {"level": "WARNING"},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import socket
 import sys
 import textwrap
@@ -129,7 +130,15 @@ class Command(BaseCommand):
         set_handler(parser, AdoptOptions, self._adopt)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        run_handler(options)
+        root = logging.getLogger()
+        level = root.level
+        # The command prints each step itself. MQ_LOG_LEVEL=debug still shows all records.
+        if level == logging.INFO:
+            root.setLevel(logging.WARNING)
+        try:
+            run_handler(options)
+        finally:
+            root.setLevel(level)
 
     def _adopt(self, options: AdoptOptions) -> None:
         self._options = options

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
@@ -186,6 +187,19 @@ def test_the_limits_are_those_of_the_engine_and_the_benchmarks() -> None:
                 build,
                 name,
             )
+
+
+def test_only_warnings_are_logged_between_the_steps(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run_steps(options: object) -> None:
+        logging.getLogger("brokers").info("operation 1: done")
+        logging.getLogger("brokers").warning("a problem")
+
+    monkeypatch.setattr("brokers.management.commands.adopt.run_handler", run_steps)
+    caplog.set_level(logging.INFO)
+    adopt()
+    assert caplog.messages == ["a problem"]
 
 
 def test_an_ordinary_cluster_has_no_problems(rabbit: Side, embedded: Side) -> None:
