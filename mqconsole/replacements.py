@@ -20,8 +20,7 @@ from typing import Final
 from django.conf import settings
 
 from brokers.framework.db.polling import repeat
-from brokers.models import Cluster, Event
-from brokers.text.translatable import gettext as _
+from monitoring.timeseries.collector import events
 
 logger = logging.getLogger(__name__)
 
@@ -57,21 +56,10 @@ def record_replacements() -> None:
             with marker.open("r+b") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 if marker.exists():
-                    _record_event()
+                    events.record_services_restart(socket.gethostname())
                     marker.unlink()
         except (BlockingIOError, FileNotFoundError):
             continue  # Its process is running, or has just stopped.
-
-
-def _record_event() -> None:
-    text = _(
-        "The console's services on %(host)s were restarted after a crash or a hang. Alerts and metrics may have a "
-        "gap. See the console's log for the cause."
-    ) % {"host": socket.gethostname()}
-    Event.objects.bulk_create(
-        Event(cluster=cluster, severity=Event.Severity.WARNING, text=text)
-        for cluster in Cluster.objects.all()
-    )
 
 
 def run(stop: threading.Event) -> None:

@@ -80,6 +80,18 @@ def record_events(
             _record_summary(cluster, action, action.omitted)
 
 
+def record_services_restart(host: str) -> None:
+    """Record in each cluster that the services process on ``host`` has replaced one that failed."""
+    text = _(
+        "The console's services on %(host)s were restarted after a crash or a hang. Alerts and metrics may have a "
+        "gap. See the console's log for the cause."
+    ) % {"host": host}
+    Event.objects.bulk_create(
+        Event(cluster=cluster, severity=Event.Severity.WARNING, text=text)
+        for cluster in Cluster.objects.all()
+    )
+
+
 class RefusalEpisodes:
     """Selects the refusals that deserve an event.
 
