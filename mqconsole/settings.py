@@ -176,10 +176,15 @@ if _password := env.DATABASE_PASSWORD:
 if _database["ENGINE"] == "django.db.backends.sqlite3":
     # Several processes write (web, services, commands). WAL keeps readers from blocking, and writers wait for the
     # lock. Transactions take the write lock at BEGIN, because upgrading to it later fails without waiting.
+    # Each thread has a connection, whose page cache every other connection's write invalidates. So it is only
+    # 256 KiB instead of 2 MB.
     _database["OPTIONS"] = {
         "transaction_mode": "IMMEDIATE",
         "timeout": 20,
-        "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA busy_timeout=20000;",
+        "init_command": (
+            "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA busy_timeout=20000; "
+            "PRAGMA cache_size=-256;"
+        ),
     }
 elif _database["ENGINE"] == "django.db.backends.postgresql":
     # Without these timeouts, a console whose machine is lost or frozen in a transaction would hold its locks

@@ -56,7 +56,7 @@ FAULTS: Final = (
 KILLED: Final = frozenset(name for action, name in FAULTS if action == "kill")
 """A restart hides a leak, so all other processes must live for the entire run."""
 HELPERS: Final = frozenset({"celery_app", "engine.management.reading", "standby engine.management.reading"})
-"""These exit by design: the demo's Celery application when it loses its connection, and an idle or starved reader."""
+"""These exit by design: the demo's Celery application after a lost connection, and an idle or starved reader."""
 HISTORY_RETENTION_MS: Final = 60_000
 BACKLOG_TTL_MS: Final = 300_000
 VERIFIED_QUEUE: Final = "soak.verified"
