@@ -154,7 +154,6 @@ def test_a_limit_and_a_binding_cannot_push_a_backlog_out_in_any_order(shop: Shop
     limit = {"max-length": BACKLOG + 1}
     shop.declare("small")
     shop.set_policy("small", limit)
-    assert shop.causes("redrive", name="dead", queue="small") == []
     shop.channel.queue_bind("small", "amq.fanout")
     assert shop.causes("redrive", name="dead", queue="small") == ["max-length=5"]
 
@@ -162,3 +161,19 @@ def test_a_limit_and_a_binding_cannot_push_a_backlog_out_in_any_order(shop: Shop
     shop.set_policy("dead", limit)
     binding = {"source": "amq.fanout", "destination_type": "queue", "destination": "dead", "routing_key": ""}
     assert shop.causes("bind", **binding) == ["drop-head=5"]
+
+
+@pytest.mark.parametrize("has_consumer", [False, True])
+def test_later_messages_can_push_redriven_ones_out_of_any_drop_head_queue(
+    shop: Shop, has_consumer: bool
+) -> None:
+    limit = {"max-length": 100}
+    shop.declare("small")
+    if has_consumer:
+        shop.channel.basic_consume("small", lambda *delivery: None)
+        shop.cluster.wait_for(lambda: shop.row.adapter().queue("/", "small").consumers, "it has a consumer")
+    shop.set_policy("small", limit)
+    assert shop.causes("redrive", name="dead", queue="small") == ["max-length=100"]
+    for protection in ({"overflow": "reject-publish"}, TO_DEAD):
+        shop.set_policy("small", limit | protection)
+        assert shop.causes("redrive", name="dead", queue="small") == []

@@ -180,14 +180,15 @@ def test_a_redrive_does_not_trust_a_stale_size(shop: Broker, monkeypatch: pytest
     stale = adapter.queue(shop.vhost, QUEUE)
     read_queue = adapter.queue
     publish(shop, QUEUE, [b"y" * 10_000] * 9, **limit)
-    for params, risks in ((large, ["loss"]), (large | small, [])):
+    for params, can_overflow in ((large, True), (large | small, False)):
         stale_responses = [stale] * 3
 
         def queue(vhost: str, name: str, stale_responses: list[Queue] = stale_responses) -> Queue:
             return stale_responses.pop() if name == QUEUE and stale_responses else read_queue(vhost, name)
 
         monkeypatch.setattr(adapter, "queue", queue)
-        assert types_of(OPERATION_TYPES["redrive"].plan(shop.row, adapter, params).risks) == risks
+        effects = OPERATION_TYPES["redrive"].plan(shop.row, adapter, params).effects
+        assert any(effect.cause == "drop-head=100000" for effect in effects) == can_overflow
 
 
 @pytest.mark.slow

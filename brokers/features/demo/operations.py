@@ -139,11 +139,12 @@ class StartDemo(DemoOperation[StartDemoResult]):
             models.MaskingRule.objects.create(
                 kind=models.MaskingRule.Kind.PATTERN, value=pattern, vhosts=shop.VHOST, demo=demo
             )
-        cluster.administration().set_policy(
-            PolicyRow(
-                "shipping-breaker", f"^{shop.SHIPPING}$", "queues", 0, shop.SHIPPING_POLICY, vhost=shop.VHOST
-            )
-        )
+        for name, queue, definition in (
+            ("shipping-breaker", shop.SHIPPING, shop.SHIPPING_POLICY),
+            ("receipts-overflow", shop.RECEIPTS, shop.RECEIPTS_POLICY),
+        ):
+            policy = PolicyRow(name, f"^{queue}$", "queues", 0, definition, vhost=shop.VHOST)
+            cluster.administration().set_policy(policy)
         with closing(traffic.connect(cluster, "demo-setup")) as client:
             shop.set_up(client)
         demo.cluster.task_subscriptions.get_or_create(vhost=shop.VHOST)

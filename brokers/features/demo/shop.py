@@ -70,6 +70,8 @@ SHIPPING_POLICY: Final = {
     "dead-letter-routing-key": DEAD_SHIPMENTS,
 }
 """A circuit breaker that opens within seconds at the demo's low message rate."""
+RECEIPTS_POLICY: Final = {"overflow": "reject-publish"}
+"""With ``drop-head``, later tasks could push a retried one out, so a retry would be a risk of loss."""
 
 _POLL_INTERVAL_S: Final = 0.5
 _RECONNECT_DELAY_S: Final = 1.0

@@ -9,7 +9,7 @@ from typing import Final
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Overflow, QueueBehavior
 from brokers.domain.types import Queue, QueueKey
-from brokers.framework.operations.routing import ExchangeGraph, Routing, can_fill_up, reachable_queues
+from brokers.framework.operations.routing import ExchangeGraph, Routing, reachable_queues
 from brokers.framework.operations.storage import (
     UNLIMITED_STORAGE,
     MessageStorage,
@@ -122,8 +122,8 @@ class _StorageReader:
         """Return the storage in ``queue`` after the queues ``path``. Its dead letters' keys reach ``traced``."""
         settings = behavior.settings
         storage = replace(storage_of_arrivals(queue, behavior), dead_letters=None)
-        drops_head = settings.is_bounded and settings.overflow is Overflow.DROP_HEAD
-        if drops_head and can_fill_up(self.cluster.topology(), queue):
+        # Every queue is bound to the default exchange, and its consumers may be slower than its publishers.
+        if settings.is_bounded and settings.overflow is Overflow.DROP_HEAD:
             storage = replace(storage, max_length=settings.max_length, max_bytes=settings.max_bytes)
         exchange = settings.dead_letter_exchange
         # Dead-lettering removes a message's own expiration.

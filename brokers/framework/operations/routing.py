@@ -8,11 +8,10 @@ from hashlib import sha256
 from typing import Final, Self
 
 from brokers.adapters.interfaces.cluster import Cluster
-from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, ResourceKind, Topology
+from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, Topology
 from brokers.adapters.listing import all_rows
 from brokers.adapters.planned_routes import KEY_ROUTED_TYPES
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
-from brokers.domain.types import Queue
 from brokers.system import clock
 
 ROUTING_TIMEOUT_S: Final = 2.0
@@ -139,20 +138,6 @@ def reachable_queues(cluster: Cluster, vhost: str, exchange: str | None, key: st
     if key is None or routing.queues_by_key is None:
         return sorted(routing.queues)
     return sorted(routing.queues_by_key[key])
-
-
-def can_fill_up(topology: Topology, queue: Queue) -> bool:
-    """Return whether ``queue`` has a binding through which it can grow, and no deliveries that drain it."""
-    if not queue.is_stalled:
-        return False
-    destination = (ResourceKind.QUEUE, queue.name)
-    try:
-        bindings = all_rows(
-            lambda query: topology.bindings(queue.vhost, destination=destination, query=query)
-        )
-    except NotFound:  # The queue is only planned, or was deleted.
-        return False
-    return any(binding.source for binding in bindings)
 
 
 def history_streams(cluster: Cluster, vhost: str) -> set[str]:

@@ -44,7 +44,7 @@ class MessageStorage:
     """The message TTL, or the max age of a stream."""
     max_length: int | None = None
     max_bytes: int | None = None
-    """The limits at which later messages push this one out, if nothing stops the queue from filling up."""
+    """The limits at which later messages push this one out."""
     delivery_limit: int | None = None
     deduplicates: bool = False
     is_last_value: bool = False
@@ -71,7 +71,7 @@ Aspect = Literal[
 ]
 
 _FILLS_UP: Final = gettext_noop(
-    "it has no consumers, so later messages can push these out at its limit (%s). Use reject-publish instead."
+    "later messages can push these out at its limit (%s). Use reject-publish, or set a dead-letter exchange."
 )
 _TEXTS: Final[dict[Aspect, str]] = {
     "memory": gettext_noop("it is lost when its node stops. Choose a durable queue."),
