@@ -431,7 +431,7 @@ class SetPolicy(TopologyOperation[SetPolicyParameters, NameResult]):
         is_change = before is None or replace(before, queues=0, exchanges=0) != policy
         effects = [
             Effect("change" if before else "create", "policy", params.vhost, params.name),
-            *policy_risks(cluster, [policy], before, find_inflows(row, cluster, params.vhost)),
+            *policy_risks(cluster, [policy], before, row=row),
             *federation_risks(cluster, [policy, before or policy] if is_change else []),
         ]
         return Plan(
@@ -564,7 +564,7 @@ class DeletePolicy(TopologyOperation[PolicyParameters, NameResult]):
         basis = {"policy": str(policy)}
         effects = [
             Effect("delete", "policy", params.vhost, params.name),
-            *policy_risks(cluster, [], policy, find_inflows(row, cluster, params.vhost)),
+            *policy_risks(cluster, [], policy, row=row),
             *federation_risks(cluster, [policy]),
         ]
         return Plan(tuple(lines), (), basis, params, effects=effects)

@@ -444,7 +444,10 @@ class SetDueHeader(QueueOperation[DueHeaderParameters, DueHeaderResult]):
         change = _choose_policy_change(cluster, queue, params.due_header)
         policy = change.policy
         is_deleted = change.action == "delete"
-        risks = policy_risks(cluster, [], policy) if is_deleted else policy_risks(cluster, [policy])
+        if is_deleted:
+            risks = policy_risks(cluster, [], policy, row=row)
+        else:
+            risks = policy_risks(cluster, [policy], row=row)
         return Plan(
             (*_due_header_lines(queue, params.due_header), *_policy_change_lines(change)),
             (*_release_warnings(queue), *_celery_warnings(cluster, queue, params.due_header)),

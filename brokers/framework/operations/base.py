@@ -392,6 +392,16 @@ class Job(Generic[P, C]):
         return max_size if not self.rate else max(1, min(max_size, self.rate // 4))
 
 
+@dataclass(frozen=True, slots=True)
+class ShovelTarget:
+    """The queues of one virtual host into which an operation shovels messages."""
+
+    cluster_slug: str
+    vhost: str
+    names: Sequence[str] | None = None
+    """None stands for all queues."""
+
+
 class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
     """An operation whose ``steps`` run in a worker and can be rate limited, paused, canceled and resumed."""
 
@@ -450,6 +460,10 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
     def remaining_effects(self, row: models.Cluster, cluster: Cluster, job: Job[P, C]) -> Iterable[Effect]:
         """Return the ``side_effects`` of the remaining work. The guard checks them before each attempt."""
         return self.side_effects(row, cluster, job.params)
+
+    def shovel_targets(self, row: models.Cluster, params: P) -> Iterable[ShovelTarget]:
+        """Return the queues that the operation's shovels can fill. Does not contact any cluster."""
+        return ()
 
     def check_resume(self, params: P) -> None:
         """Raise ``ClusterError`` if this process's settings would fail the operation, so that it stays paused."""

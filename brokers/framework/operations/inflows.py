@@ -4,24 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
+from typing import Final
 
 from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE
 from brokers.adapters.listing import ALL, all_rows
-from brokers.domain.counts import Count
+from brokers.domain.counts import UNKNOWN, Count
 from brokers.domain.effects import Effect, side_effect
+from brokers.domain.health import LINK_CHECKS, find_local_vhost
 from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations import OPERATION_TYPES
+from brokers.framework.operations.base import BackgroundOperation
 from brokers.framework.operations.destinations import DestinationParameters
 from brokers.framework.operations.routing import ExchangeGraph, reachable_queues
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 
+_ACTIVE_STATES: Final = (models.Operation.State.CONFIRMED, models.Operation.State.RUNNING)
+
 
 @dataclass(frozen=True, slots=True)
 class Inflow:
-    """Messages that will move within one virtual host without a further decision."""
+    """Messages that will arrive in one virtual host's queues without a further decision."""
 
     messages: Count
     queues: frozenset[str]
@@ -31,10 +36,12 @@ class Inflow:
 
 
 def find_inflows(row: models.Cluster, cluster: Cluster, vhost: str) -> list[Inflow]:
-    """Return the messages of running redrives, of backlogs that expire into other queues, and delayed messages."""
+    """Return the messages of running operations and links, of expiring backlogs, and delayed messages."""
     queues = {queue.name: queue for queue in cluster.snapshot().queues if queue.vhost == vhost}
     inflows = [
         *running_transfers(row, cluster, vhost),
+        *_operation_shovels(row, vhost, queues),
+        *_link_backlogs(cluster, vhost, queues),
         *_expiring_backlogs(cluster, queues.values()),
         *_delayed_messages(cluster, vhost),
     ]
@@ -51,8 +58,7 @@ def running_transfers(row: models.Cluster, cluster: Cluster, vhost: str) -> Iter
     """Yield the operations that move messages now. A paused one checks its destinations when it resumes."""
     if not row.pk:  # A cluster that is not registered has no operations.
         return
-    states = (models.Operation.State.CONFIRMED, models.Operation.State.RUNNING)
-    for operation in row.operations.filter(state__in=states):
+    for operation in row.operations.filter(state__in=_ACTIVE_STATES):
         kind = OPERATION_TYPES.get(operation.kind)
         if kind is None or not issubclass(kind.parameter_model, DestinationParameters):
             continue
@@ -64,6 +70,37 @@ def running_transfers(row: models.Cluster, cluster: Cluster, vhost: str) -> Iter
         if relocation.routing_digest:
             exchanges = ExchangeGraph.read(cluster.topology(), vhost, relocation.exchange).exchanges
         yield Inflow(Count.exact(params.count), frozenset(params.destinations), exchanges)
+
+
+def _operation_shovels(row: models.Cluster, vhost: str, queues: Collection[str]) -> Iterator[Inflow]:
+    """Yield the operations of any cluster that can start a shovel into ``queues`` at any time."""
+    for operation in models.Operation.objects.filter(state__in=_ACTIVE_STATES).select_related("cluster"):
+        kind = OPERATION_TYPES.get(operation.kind)
+        if not (isinstance(kind, BackgroundOperation) and kind.runs_on_cluster):
+            continue
+        for target in kind.shovel_targets(operation.cluster, kind.load(operation.params)):
+            if (target.cluster_slug, target.vhost) == (row.slug, vhost):
+                yield Inflow(UNKNOWN, frozenset(queues if target.names is None else target.names))
+
+
+def _link_backlogs(cluster: Cluster, vhost: str, queues: Collection[str]) -> Iterator[Inflow]:
+    """Yield the messages that wait for the cluster's shovels and federation links, including paused ones."""
+    if (health := cluster.health()) is None:
+        return
+    if any(check in health.unreadable for check in LINK_CHECKS):
+        yield Inflow(UNKNOWN, frozenset(queues))
+    for link in health.links:
+        end = link.destination
+        # A URI with a host can refer to this cluster too.
+        if link.backlog == 0 or find_local_vhost(end.uri, link.component, link.vhost) not in (vhost, None):
+            continue
+        messages = Count.estimated(link.backlog)
+        if end.kind == "queue":
+            yield Inflow(messages, frozenset([end.resource]))
+        elif end.kind == "exchange":
+            yield _route(cluster, vhost, end.resource, None, messages)
+        elif link.component == "shovel":  # Each message can have its own destination.
+            yield Inflow(messages, frozenset(queues))
 
 
 def _forwards_on_expiry(queue: Queue) -> bool:

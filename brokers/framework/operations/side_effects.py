@@ -11,6 +11,7 @@ from hashlib import sha256
 from operator import attrgetter
 from typing import Final
 
+from brokers import models
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.histories import HISTORY_STREAM_PREFIX
 from brokers.adapters.interfaces.topology import Binding, ParameterKey, PolicyRow, QueueBehavior
@@ -31,7 +32,7 @@ from brokers.framework.operations.conservation import (
 from brokers.framework.operations.destinations import (
     find_queues,
 )
-from brokers.framework.operations.inflows import Inflow, diversion_risks, with_inflows
+from brokers.framework.operations.inflows import Inflow, diversion_risks, find_inflows, with_inflows
 from brokers.framework.operations.relocation import Relocation
 from brokers.framework.operations.routing import reachable_queues
 from brokers.text.naming import queue_name
@@ -61,11 +62,13 @@ def policy_risks(
     cluster: Cluster,
     added: Sequence[PolicyRow],
     removed: PolicyRow | None = None,
-    inflows: Sequence[Inflow] = (),
+    *,
+    row: models.Cluster | None,
 ) -> Iterator[Effect]:
     """Yield the losses in existing queues if the policies ``added`` are set and ``removed`` is deleted.
 
-    ``inflows`` are those of the policies' virtual host.
+    The messages that are on their way to a queue count as part of it. ``row`` is that of ``cluster``, or None if
+    the caller is a running transfer, which checks its own destinations.
     """
     if not (changed := [*added, *filter(None, [removed])]):
         return
@@ -76,24 +79,32 @@ def policy_risks(
     replaced = set(map(key_of, changed))
     after = [*(policy for policy in before if key_of(policy) not in replaced), *added]
     predict = partial(predict_losses, matcher, before=before, after=after, route=create_router(cluster))
+    queues = cluster.snapshot().queues
+    inflows: defaultdict[str, list[Inflow]] = defaultdict(list)
+    if row is not None:
+        for vhost in {policy.vhost for policy in changed} & {queue.vhost for queue in queues}:
+            inflows[vhost] = find_inflows(row, cluster, vhost)
     # Counting takes a request per queue, so it is done only where the count can matter.
     affected = [
         queue
-        for queue in cluster.snapshot().queues
+        for queue in queues
         if any(matcher.applies(policy, queue) is not False for policy in changed)
         and predict(queue.without_counts())
     ]
     losses = defaultdict(list)
     has_fixed_ttl = topology.has_fixed_ttl()
     for queue in cluster.recount_all(affected):
-        predicted = predict(with_inflows(queue, inflows), has_fixed_ttl=has_fixed_ttl)
+        predicted = predict(with_inflows(queue, inflows[queue.vhost]), has_fixed_ttl=has_fixed_ttl)
         for key, count in predicted.items():
             losses[key].append((queue, count))
     for policy in changed:
         exchanges = {
-            name for inflow in inflows for name in inflow.exchanges if policy.applies_to(name, "exchanges")
+            name
+            for inflow in inflows[policy.vhost]
+            for name in inflow.exchanges
+            if policy.applies_to(name, "exchanges")
         }
-        yield from diversion_risks(inflows, policy.vhost, exchanges)
+        yield from diversion_risks(inflows[policy.vhost], policy.vhost, exchanges)
     for key, entries in losses.items():
         text = POLICY_LOSS_TEXTS.get(key, "") or _(
             "With this %(key)s, messages in %(queues)s can be dropped or dead-lettered."
@@ -268,8 +279,8 @@ def _link_removal_risks(cluster: Cluster, changed: Sequence[PolicyRow]) -> Itera
             yield side_effect("drop", "federation", text % name, (None, name))
 
 
-def import_risks(cluster: Cluster, items: Iterable[Item]) -> list[Effect]:
-    """Return the risks to existing queues and links of creating ``items``."""
+def import_risks(cluster: Cluster, items: Iterable[Item], row: models.Cluster | None = None) -> list[Effect]:
+    """Return the risks to existing queues and links of creating ``items``. See ``policy_risks`` for ``row``."""
     policies = []
     parameters = []
     for item in items:
@@ -277,7 +288,7 @@ def import_risks(cluster: Cluster, items: Iterable[Item]) -> list[Effect]:
             policies.append(policy)
         elif item.section == "parameters":
             parameters.append((item.component, item.vhost, item.name))
-    return [*policy_risks(cluster, policies), *federation_risks(cluster, policies, parameters)]
+    return [*policy_risks(cluster, policies, row=row), *federation_risks(cluster, policies, parameters)]
 
 
 def access_risk(link: Item) -> Effect:

@@ -25,17 +25,19 @@ from brokers.adapters.rabbitmq.topology import RabbitMQTopology
 from brokers.adapters.rabbitmq.unsupported import SHOVEL_DISABLED
 from brokers.domain.definition_items import Item
 from brokers.domain.errors import RequestRejected
+from brokers.domain.health import Endpoint, Health, Link
 from brokers.domain.types import ClusterUpdate
 from brokers.embedded.engine.control.definitions import SECTIONS
 from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.cursor import MoveCursor, MoveVHostResult
 from brokers.features.moves.operations.move import MoveQueue, MoveVHost, vhost_definitions
 from brokers.features.moves.planning import delivery_limit_warnings, read_sizes
+from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan, Step, refuse_if
 from brokers.framework.operations.conservation import Transfer
 from brokers.framework.operations.transfers import dead_letter_risks
 from brokers.framework.permissions.authorization import OPERATE, AccessDenied
-from brokers.models import Cluster, RoleLimit
+from brokers.models import Cluster, Operation, RoleLimit
 from brokers.system import clock
 from brokers.system.network.safe_http import Response
 from brokers.system.polling import Poller
@@ -684,3 +686,50 @@ def test_an_expiring_destination_is_renewed_during_a_slow_poll(
     monkeypatch.setattr(shop, "recount_all", count_slowly)
     with closing(MoveQueue().steps(fake, job)) as steps:
         assert next(steps).cursor.left == 3
+
+
+def ttl_policy_risks(slug: str) -> list[str]:
+    """Return the queues that are at risk if all queues of a cluster get a short TTL."""
+    row = Cluster.objects.get(slug=slug)
+    kind = OPERATION_TYPES["set-policy"]
+    params = kind.load({"vhost": "/", "name": "ttl", "pattern": "^o", "definition": {"message-ttl": 1}})
+    return sorted(
+        str(effect.name) for effect in kind.plan(row, row.adapter(), params).effects if effect.cause
+    )
+
+
+def test_a_policy_is_a_risk_for_the_empty_destination_of_a_running_move(
+    row: Cluster, fake: FakeCluster, shop: FakeCluster
+) -> None:
+    fake.put(queue("orders", messages=3, ready=3))
+    shop.put(queue("orders"))
+    shop.put(queue("other"))
+    assert ttl_policy_risks("shop") == []
+    runner.confirm(MoveQueue(), row, plan(row, accept_risks=["alteration"]))
+    assert ttl_policy_risks("shop") == ["orders"]
+    Operation.objects.update(state="paused")
+    assert ttl_policy_risks("shop") == []
+
+
+@pytest.mark.parametrize(
+    ("destination", "backlog", "at_risk"),
+    [
+        (Endpoint("", "orders", "queue"), 3, ["orders"]),
+        (Endpoint("", "orders", "queue"), None, ["orders"]),
+        (Endpoint("", "orders", "queue"), 0, []),
+        (Endpoint("amqp://localhost", "orders", "queue"), 3, ["orders"]),
+        (Endpoint("amqp:///staging", "orders", "queue"), 3, []),
+        (Endpoint("", "shop", "exchange"), 3, ["other"]),
+        (Endpoint(), 3, ["orders", "other"]),
+    ],
+)
+def test_a_policy_is_a_risk_for_the_empty_destination_of_a_shovel_with_a_backlog(
+    row: Cluster, fake: FakeCluster, destination: Endpoint, backlog: int | None, at_risk: list[str]
+) -> None:
+    fake.put(queue("orders"))
+    fake.put(queue("other"))
+    fake.topology().all_exchanges["/", "shop"] = ExchangeRow("/", "shop", "fanout")
+    fake.topology().all_bindings.append(Binding("/", "shop", ResourceKind.QUEUE, "other"))
+    shovel = Link("/", "drain", "dynamic", "running", destination=destination, backlog=backlog)
+    fake.health_report = Health(shovels=(shovel,))
+    assert ttl_policy_risks(row.slug) == at_risk

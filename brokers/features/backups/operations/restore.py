@@ -239,7 +239,7 @@ class Restore(MessageTransfer[RestoreParameters, RestoreResult, RestoreBackupCur
                     "Messages that were restored earlier are skipped. A full queue waits for a later run."
                 ),
             )
-        risks = [*import_risks(cluster, definitions.creatable), *definitions.access_risks.values()]
+        risks = [*import_risks(cluster, definitions.creatable, row), *definitions.access_risks.values()]
         if (publisher := cluster.client_publisher()) is not None:
             alterations, is_complete = inspect_backup(publisher, scope.archive, scope.targets)
             risks += risks_of_alterations(
@@ -307,7 +307,7 @@ class Restore(MessageTransfer[RestoreParameters, RestoreResult, RestoreBackupCur
         if cursor.before is None:
             row = models.Operation.objects.get(pk=job.pk).cluster
             refuse_if(risk_refusal(self.side_effects(row, cluster, job.params), job.params))
-            refuse_if(risk_refusal(import_risks(cluster, scope.definitions().creatable), job.params))
+            refuse_if(risk_refusal(import_risks(cluster, scope.definitions().creatable, row), job.params))
             cursor.before = scope.definitions().before_import()
             yield Step(cursor, 0, scope.message_count, 0, gettext("creating definitions"))
         if cursor.counts is None:

@@ -152,7 +152,7 @@ class RestoreQueue(MessageTransfer[RestoreQueueParameters, RestoreQueueResult, R
             *target_warnings([source.saved], NO_RENAMING, existing),
         )
         risks = gap_risks(replace(point, gaps=(*point.gaps, *outages)), [list(source.archived_log.key)])
-        risks += import_risks(cluster, source.definitions(cluster).creatable)
+        risks += import_risks(cluster, source.definitions(cluster).creatable, row)
         effects = [
             Effect("republish", "queue", params.vhost, params.name),
             Effect("republish", "message", params.vhost, params.name, Count.estimated(params.messages)),

@@ -75,7 +75,7 @@ from brokers.features.moves.planning import (
 )
 from brokers.features.moves.shovels import POLL_INTERVAL_S, conflicting_move
 from brokers.framework.operations import worker
-from brokers.framework.operations.base import Job, Plan, PreconditionFailed, Step, refuse_if
+from brokers.framework.operations.base import Job, Plan, PreconditionFailed, ShovelTarget, Step, refuse_if
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.framework.operations.conservation import (
     CountComparison,
@@ -203,7 +203,7 @@ class Migration(
         risks += delay_risks((queue for view in views for queue in view.queues.values()), params)
         risks += retry_risks(old, queues, rabbitmq, keeps_routes=True)
         risks += nack_risks(old, new, queues) if self.to_rabbitmq else ()
-        risks += policy_risks(new, extract_policies(absent))
+        risks += policy_risks(new, extract_policies(absent), row=new_row)
         # ``transfers`` covers only the queues that the new side already has.
         for view in views if self.to_rabbitmq else ():
             for queue in filter(is_drained_by_migration, view.queues.values()):
@@ -407,6 +407,10 @@ class Migration(
             if self.to_rabbitmq
             else [*describe_differences(old, new, params.vhosts), *short_copies],
         )
+
+    def shovel_targets(self, row: models.Cluster, params: AnyMigration) -> Iterable[ShovelTarget]:
+        # Messages follow their consumers, in both directions.
+        return [ShovelTarget(side.slug, vhost) for side in self._rows(params) for vhost in params.vhosts]
 
     def halt(self, cluster: Cluster, job: Job[AnyMigration, MigrationCursor]) -> None:
         bridges = [VHostBridge(*self._rows(job.params), vhost, BridgeState()) for vhost in job.params.vhosts]

@@ -107,7 +107,7 @@ class PrepareMigration(MigrationOperation[PrepareParameters, PrepareResult, Prep
         ]
         effects = [
             Effect("create", "vhost", count=Count.estimated(len(assessment.vhosts))),
-            *policy_risks(get_destination(row), extract_policies(assessment.absent)),
+            *policy_risks(get_destination(row), extract_policies(assessment.absent), row=embedded_row()),
         ]
         return Plan(
             tuple(lines),

@@ -96,6 +96,7 @@ from brokers.framework.operations.base import (
     Plan,
     PreconditionFailed,
     QueueOperation,
+    ShovelTarget,
     Step,
     refuse_if,
     refuse_if_unmasking,
@@ -121,6 +122,9 @@ class Move(MessageTransfer[AnyMove, AnyMoveResult, AnyMoveCursor]):
     runs_on_cluster = True
     halts_when_superseded = True
     verify_timeout_s = 10.0  # The statistics show a consumer of the destination only after several seconds.
+
+    def shovel_targets(self, row: models.Cluster, params: AnyMove) -> Iterable[ShovelTarget]:
+        return [ShovelTarget(params.to_cluster, params.to_vhost, queue_names(params))]
 
     def halt(self, cluster: Cluster, job: Job[AnyMove, AnyMoveCursor]) -> None:
         ShovelBridge.from_params(cluster, job.params).close()
@@ -496,7 +500,7 @@ class MoveVHost(Move[MoveParameters, MoveVHostResult, MoveVHostCursor]):
             warnings.append(
                 _("The limit max-bytes will not be copied, because RabbitMQ does not support it.")
             )
-        risks = dict.fromkeys(map(_hide_federated_exchange, import_risks(link.target, missing)))
+        risks = dict.fromkeys(map(_hide_federated_exchange, import_risks(link.target, missing, other)))
         effects = [Effect("move", "vhost", vhost, vhost), *risks]
         plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved, effects=effects)
         return _with_inspection(plan, row, link, moving)

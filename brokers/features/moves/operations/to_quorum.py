@@ -69,6 +69,7 @@ from brokers.framework.operations.base import (
     Job,
     Plan,
     PreconditionFailed,
+    ShovelTarget,
     Step,
     refuse_if,
 )
@@ -370,6 +371,11 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters, ConversionResul
         vhost = queue_keys(params)[0][0]
         if cluster.administration().stored_limits(vhost).get(CONNECTION_LIMIT_KEY) == 0:
             yield _("Clients cannot connect to the virtual host %s, because max-connections is 0.") % vhost
+
+    def shovel_targets(
+        self, row: models.Cluster, params: ConvertToQuorumParameters
+    ) -> Iterable[ShovelTarget]:
+        return [ShovelTarget(row.slug, vhost, [name]) for vhost, name in queue_keys(params)]
 
     def rollback(self, cluster: Cluster, cursor: ConversionCursor) -> None:
         if cursor.queues:
