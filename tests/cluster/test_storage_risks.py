@@ -9,8 +9,11 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers import models
+from brokers.adapters.embedded.browser import EmbeddedBrowser
 from brokers.adapters.interfaces.topology import PolicyRow
+from brokers.adapters.republishing import MessageSummary
 from brokers.domain.effects import Authority, required_authority
+from brokers.features.dead_letters import operations as dead_letter_operations
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import Plan
 from tests.cluster.clients import channel_on
@@ -41,6 +44,10 @@ class Shop:
 
     def declare(self, name: str, **options: Any) -> None:
         self.channel.queue_declare(name, **{"durable": True, **options})
+
+    def reject_one(self, queue: str) -> None:
+        method, _, _ = self.channel.basic_get(queue)
+        self.channel.basic_reject(method.delivery_tag, requeue=False)
 
     def set_policy(self, queues: str, definition: dict[str, Any]) -> None:
         policy = PolicyRow(queues, f"^({queues})$", "queues", 0, definition, vhost="/")
@@ -177,3 +184,69 @@ def test_later_messages_can_push_redriven_ones_out_of_any_drop_head_queue(
     for protection in ({"overflow": "reject-publish"}, TO_DEAD):
         shop.set_policy("small", limit | protection)
         assert shop.causes("redrive", name="dead", queue="small") == []
+
+
+def test_the_dead_letters_of_all_selected_messages_are_traced(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dead_letter_operations, "MAX_KEY_SAMPLE_MESSAGES", 1)
+    shop.channel.queue_bind("work", "amq.topic", "late")
+    shop.channel.basic_publish("amq.topic", "late", b"last")
+    shop.reject_one("work")
+    shop.wait_for_counts(dead=BACKLOG + 1)
+    shop.channel.queue_bind("dead", "amq.direct", "work")
+    shop.set_policy("work", {"message-ttl": 1, **BY_KEY})
+    assert shop.causes("redrive", name="dead") == ["message-ttl=1"]
+    shop.channel.queue_bind("dead", "amq.direct", "late")
+    assert shop.causes("redrive", name="dead") == []
+
+
+def inspect_one_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make plans run out of time after the first dead letter of ``work``."""
+    summary = MessageSummary()
+    summary.add("work", 1, {}, None)
+    monkeypatch.setattr(EmbeddedBrowser, "summarize_origins", lambda *args: summary)
+    monkeypatch.setattr(dead_letter_operations, "MAX_KEY_SAMPLE_MESSAGES", 1)
+
+
+@pytest.mark.parametrize(
+    ("exchange", "key", "is_kept"),
+    [
+        ("amq.direct", "work", False),
+        ("amq.topic", "work", False),
+        ("amq.topic", "#", True),
+        ("amq.fanout", "", True),
+    ],
+)
+def test_an_uninspected_dead_letter_is_kept_only_if_its_key_is_irrelevant(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, exchange: str, key: str, is_kept: bool
+) -> None:
+    inspect_one_message(monkeypatch)
+    shop.channel.queue_bind("dead", exchange, key)
+    shop.set_policy("work", {"message-ttl": 1, "dead-letter-exchange": exchange})
+    assert shop.causes("redrive", name="dead") == ([] if is_kept else ["message-ttl=1"])
+
+
+def test_uninspected_messages_are_a_risk_for_the_default_exchange(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert shop.causes("redrive", name="dead", exchange="") == []
+    inspect_one_message(monkeypatch)
+    assert shop.causes("redrive", name="dead", exchange="") == ["uninspected"]
+    assert shop.causes("redrive", name="dead", exchange="", routing_key="work") == []
+
+
+def test_an_uninspected_message_does_not_return_to_an_unchecked_queue(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.declare("brief")
+    shop.set_policy("brief", TO_DEAD)
+    shop.channel.basic_publish("", "brief", b"last")
+    shop.reject_one("brief")
+    shop.wait_for_counts(dead=BACKLOG + 1)
+    shop.set_policy("brief", {"message-ttl": 1})
+    inspect_one_message(monkeypatch)
+    operation = run_until_finished(shop.confirm_redrive(positions=list(range(BACKLOG + 1))))
+    assert operation.state == "partial"
+    assert operation.result["done"] == BACKLOG
+    shop.wait_for_counts(dead=1, work=BACKLOG)

@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
-from itertools import islice
 from typing import ClassVar, Final, NamedTuple, TypeVar
 
 from pydantic import Field
@@ -110,7 +109,7 @@ class TooManyDeadLetteredAgain(ClusterError):
 
 INSPECTION_PAGE_SIZE: Final = 500
 MAX_KEY_SAMPLE_MESSAGES: Final = 1000
-"""Messages whose routing keys show where a destination would dead-letter them."""
+"""Above this number, the broker summarizes the routing keys that decide where a destination dead-letters."""
 WHOLE_QUEUE_SHARE: Final = 0.9
 """A selection with this share of the ready messages is the whole queue. A few arrivals must not change that."""
 
@@ -367,7 +366,8 @@ class Redrive(
         params = job.params
         queue = (params.vhost, params.name)
         dead_letters = cluster.dead_letters()
-        allowed = frozenset(params.origins) if params.is_confined and params.queue is None else None
+        # A message that the plan did not inspect can name a queue that was neither checked nor authorized.
+        allowed = frozenset(params.origins) if params.queue is None and params.exchange is None else None
         redrive_target = RedriveTarget(
             params.exchange,
             params.routing_key,
@@ -513,8 +513,8 @@ def plan_redrive(row: models.Cluster, cluster: Cluster, params: RedriveParameter
     if cluster.dead_letters().preserves_order:
         resolved = resolved.replace(watch=cluster.browser().bound(params.source, MessageSelection()).end)
     if params.queue is None and params.exchange is None:
-        # ``origin_queues`` comes from a sample, and any publisher can write x-death. The run is therefore
-        # confined to the queues that were authorized, unless the user may write to all of them.
+        # ``origin_queues`` comes from a sample, and any publisher can write x-death. The run therefore
+        # skips the messages of other queues.
         resolved = resolved.replace(origins=origin_queues, is_confined=not row.allows(WRITES_CLUSTER))
     if params.queue == params.name:
         raise PreconditionFailed(_("The messages are already in that queue. Choose another destination."))
@@ -525,7 +525,7 @@ def plan_redrive(row: models.Cluster, cluster: Cluster, params: RedriveParameter
     relocation = relocation.with_dead_letter_routes(
         cluster,
         find_queues(cluster, params.vhost, volumes),
-        _key_reader(cluster, resolved, is_readdressed),
+        _key_reader(cluster, resolved, sample, is_readdressed),
     )
     resolved = resolved.replace(**destination_params(volumes, sample, returns_to), relocation=relocation)
     lines = [
@@ -584,6 +584,7 @@ def plan_redrive(row: models.Cluster, cluster: Cluster, params: RedriveParameter
     effects = [
         Effect("move", "message", *queue.key, Count.estimated(resolved.count)),
         *sample.alteration_risks(cluster, params),
+        *sample.routing_risks(params.vhost, params.exchange, params.routing_key),
     ]
     if params.edit:
         effects.append(Effect("alter", "message", *queue.key))
@@ -919,9 +920,7 @@ def _predict_destinations(
     if params.queue is not None:
         return sample.with_key(params.queue).volumes_by_key(), relocation
     if params.exchange is None:
-        volumes = sample.volumes_by_key(origins)
-        allowed = params.origins if params.is_confined else volumes
-        return {name: volume for name, volume in volumes.items() if name in allowed}, relocation
+        return sample.volumes_by_key(origins), relocation
     if params.routing_key is not None:
         sample = sample.with_key(params.routing_key)
     routing = Routing.trace(cluster, params.vhost, params.exchange, sample.counts)
@@ -930,21 +929,28 @@ def _predict_destinations(
 
 
 def _key_reader(
-    cluster: Cluster, params: RedriveParameters, is_readdressed: bool
-) -> Callable[[str], Collection[str]]:
-    """Return a function that finds the routing keys with which the messages arrive in a queue."""
+    cluster: Cluster, params: RedriveParameters, sample: Sample, is_readdressed: bool
+) -> Callable[[str], Collection[str] | None]:
+    """Return a function that finds the routing keys with which the messages arrive in a queue, or None."""
+    browser = cluster.unmasked().browser()
 
     @cache
     def read_causes() -> list[Mapping[str, str]]:
-        messages = islice(_first_messages(cluster.unmasked().browser(), params), MAX_KEY_SAMPLE_MESSAGES)
-        return [message["cause"] for message in messages]
+        return [message["cause"] for message in _first_messages(browser, params)]
 
-    def read_keys(queue: str) -> Collection[str]:
-        if params.exchange is not None and params.routing_key is not None:
-            return [params.routing_key]
+    @cache
+    def summarize_keys() -> Collection[str] | None:
+        summary = browser.summarize_origins(params.source, params.selection, "routing_key")
+        return None if summary is None else Sample(params.count, summary).all_keys
+
+    def read_keys(queue: str) -> Collection[str] | None:
+        if params.exchange is not None:
+            return sample.all_keys if params.routing_key is None else [params.routing_key]
         # A client reaches a single queue only through the default exchange.
-        if params.exchange is None and (is_readdressed or cluster.client_publisher() is not None):
+        if is_readdressed or cluster.client_publisher() is not None:
             return [queue]
+        if params.count > MAX_KEY_SAMPLE_MESSAGES:
+            return summarize_keys()
         causes = read_causes()
         if params.queue is None:
             causes = [cause for cause in causes if cause["queue"] == queue] or causes

@@ -13,7 +13,7 @@ from pydantic import Field
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.republishing import CONVERSION_NOTICE, DEDUPLICATION_HEADER, MessageSummary
 from brokers.domain.counts import Count
-from brokers.domain.effects import Effect
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.entries import IntervalSet
 from brokers.domain.types import Queue, QueueKey
 from brokers.framework.operations.base import RETRYABLE_ERRORS, Job, PreconditionFailed, refuse_if
@@ -105,6 +105,11 @@ class Sample:
         """True if the properties of all messages are known."""
         return self.summary.inspected >= self.total
 
+    @property
+    def all_keys(self) -> Collection[str] | None:
+        """The keys of all messages, or None if some were not inspected."""
+        return None if self.uninspected else self.counts.keys()
+
     def max_volume(self, keys: Collection[str], *, is_exact: bool = True) -> MessageVolume:
         """Return the message count and size for a queue that receives ``keys``, plus all uninspected messages."""
         return MessageVolume(
@@ -135,6 +140,17 @@ class Sample:
         return risks_of_alterations(
             self.summary.alterations, covers_uninspected=may_alter and allows_alteration(params)
         )
+
+    def routing_risks(self, vhost: str, exchange: str | None, key: str | None) -> list[Effect]:
+        """Return the risk that uninspected messages reach an unchecked queue. ``key`` replaces their own keys."""
+        # All queues behind any other exchange count as destinations.
+        if exchange != "" or key is not None or not self.uninspected:
+            return []
+        text = _(
+            "The default exchange can route the messages that were not inspected to any queue, which may drop "
+            "them or older ones. Select fewer messages, or choose a queue."
+        )
+        return [side_effect("drop", "uninspected", text, (vhost, None))]
 
     def warnings(self, cluster: Cluster) -> Iterator[str]:
         if self.summary.has_deduplication_header:

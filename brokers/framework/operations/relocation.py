@@ -9,7 +9,12 @@ from typing import Final
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import Overflow, QueueBehavior
 from brokers.domain.types import Queue, QueueKey
-from brokers.framework.operations.routing import ExchangeGraph, Routing, reachable_queues
+from brokers.framework.operations.routing import (
+    ExchangeGraph,
+    Routing,
+    find_unconditional_queues,
+    reachable_queues,
+)
 from brokers.framework.operations.storage import (
     UNLIMITED_STORAGE,
     MessageStorage,
@@ -53,9 +58,15 @@ class Relocation:
         )
 
     def with_dead_letter_routes(
-        self, cluster: Cluster, destinations: Sequence[Queue], read_keys: Callable[[str], Collection[str]]
+        self,
+        cluster: Cluster,
+        destinations: Sequence[Queue],
+        read_keys: Callable[[str], Collection[str] | None],
     ) -> Relocation:
-        """Trace the dead letters of ``destinations``. ``read_keys`` returns the keys that arrive in a queue."""
+        """Trace the dead letters of ``destinations``.
+
+        ``read_keys`` returns the keys that arrive in a queue, or None if some are unknown.
+        """
         behaviors = cluster.topology().behaviors(destinations)
         routes = {}
         for queue in destinations:
@@ -64,8 +75,9 @@ class Relocation:
             if exchange is None or behavior.settings.dead_letter_key is not None:
                 continue
             if _can_dead_letter(behavior, self.has_expiration):
-                routing = Routing.trace(cluster, queue.vhost, exchange, read_keys(queue.name))
-                routes[queue.name] = sorted(routing.common_queues)
+                routing = Routing.trace(cluster, queue.vhost, exchange, read_keys(queue.name) or ())
+                unconditional = find_unconditional_queues(cluster.topology(), queue.vhost, exchange)
+                routes[queue.name] = sorted(routing.common_queues | (routing.queues & unconditional))
         return replace(self, dead_letter_routes=routes)
 
     def is_rerouted(self, cluster: Cluster, vhost: str) -> bool:

@@ -140,6 +140,21 @@ def reachable_queues(cluster: Cluster, vhost: str, exchange: str | None, key: st
     return sorted(routing.queues_by_key[key])
 
 
+def find_unconditional_queues(topology: Topology, vhost: str, exchange: str) -> set[str]:
+    """Return the queues that are bound to ``exchange`` so that every routing key matches."""
+    try:
+        exchange_type = topology.exchange(vhost, exchange).type if exchange else "direct"
+    except NotFound:
+        return set()
+    if exchange_type not in ("fanout", "topic"):
+        return set()
+    return {
+        binding.destination
+        for binding in _bindings_from(topology, vhost, exchange)
+        if binding.kind == "queue" and (exchange_type == "fanout" or binding.routing_key == "#")
+    }
+
+
 def history_streams(cluster: Cluster, vhost: str) -> set[str]:
     """Return the streams that are meant to discard old messages, and only hold copies of what a queue receives."""
     if (histories := cluster.histories()) is None:

@@ -167,7 +167,9 @@ def test_redrive_all(operator: Client, dead_letters: FakeDeadLetters) -> None:
     assert operation.reason == "fixed"
     assert operation.step == "Redrove 8 messages."
     assert list(dead_letters.messages) == [8]  # it arrived after the plan was created
-    assert dead_letters.calls[0]["onward"] == RedriveTarget(planned_queues=("orders",))
+    assert dead_letters.calls[0]["onward"] == RedriveTarget(
+        allowed_origins=frozenset({"orders"}), planned_queues=("orders",)
+    )
     assert operation.created_by is not None
 
 

@@ -429,6 +429,7 @@ class ReplayOperation(
         else:
             warnings = (describe_repeats(repeats), *warnings)
         risks = sample.alteration_risks(cluster, params)
+        risks += sample.routing_risks(target.vhost, target.exchange, target.key)
         filters = tuple(message_filters(params.selection))
         effects = [Effect("republish", "message", *queue.key, Count.exact(matches.messages)), *risks]
         return Plan(
