@@ -78,13 +78,13 @@ def test_a_migration_and_its_rollback_wait(site: Site) -> None:
             channel.basic_publish("", name, b"job")
     renew_until_the_command_runs(site, site.old_port)
     schedule(site.old, site.old_port, 60_000)
-    site.adopt()
+    site.adopt("--accept-risk", "loss")  # "brief" can expire if the command is interrupted.
     renew_until_the_command_runs(site, site.new_port)
     assert site.take(site.new_port, "brief") == site.take(site.new_port, "idle") == [("", b"job")]
     assert len(site.take(site.new_port, "mail")) == len(DELAY_QUEUES)
     assert not site.new.queue("/", "own-ttl").counts["published"]
     schedule(site.new, site.new_port, 60_000)
-    site.adopt("--roll-back")
+    site.adopt("--roll-back", "--accept-risk", "loss")
     assert len(site.take(site.old_port, "mail")) == 2 * len(DELAY_QUEUES)
     assert len(site.take(site.old_port, "brief")) == len(site.take(site.old_port, "idle")) == 1
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Self
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.topology import QueueBehavior
+from brokers.domain.effects import Effect, side_effect
 from brokers.domain.errors import ClusterError
 from brokers.domain.types import Queue
 from brokers.system import clock
+from brokers.text.naming import queue_name
+from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
 
@@ -30,8 +33,37 @@ class ExpiringQueue:
 
 def can_expire_with_messages(queue: Queue, behavior: QueueBehavior) -> bool:
     """Return whether ``x-expires`` can delete ``queue`` before its TTL has released the messages."""
+    return not queue.consumers and _expires_before_messages(behavior)
+
+
+def _expires_before_messages(behavior: QueueBehavior) -> bool:
     expires = behavior.settings.expires
-    return expires is not None and not queue.consumers and (behavior.ttl is None or behavior.ttl >= expires)
+    return expires is not None and (behavior.ttl is None or behavior.ttl >= expires)
+
+
+def expiry_risks(cluster: Cluster, sources: Sequence[Queue]) -> Iterator[Effect]:
+    """Yield the risk that a source or its copy expires while no process renews it. Raises ``ClusterError``.
+
+    Consumers are no protection, because they use only one side at a time. A destination with a shorter
+    ``x-expires`` than its source is a risk of ``storage``.
+    """
+    used = [
+        queue
+        for queue in sources
+        if queue.message_count.may_be_positive or queue.consumer_count.may_be_positive
+    ]
+    behaviors = cluster.topology().behaviors(used) if used else {}
+    text = _(
+        "%(queue)s: on either side, it is deleted with its messages after %(expires)s ms without consumers, unless "
+        "the operation is running. Remove 'expires' first, or accept this risk if no pause or outage of the "
+        "console will last that long."
+    )
+    for queue in used:
+        behavior = behaviors[queue.key]
+        if _expires_before_messages(behavior):
+            expires = behavior.settings.expires
+            values = {"queue": queue_name(*queue.key), "expires": f"{expires:,}"}
+            yield side_effect("drop", f"interruption/expires={expires}", text % values, queue.key)
 
 
 def select_expiring(cluster: Cluster, queues: Sequence[Queue]) -> list[ExpiringQueue]:

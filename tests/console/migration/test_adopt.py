@@ -1157,3 +1157,10 @@ def test_plan_adds_up_the_backlogs_that_can_reach_a_dead_letter_queue(
     kind = OPERATION_TYPES[MIGRATE]
     params = kind.load({"vhost": "/", "vhosts": ["/"], "rabbitmq": registered.slug})
     assert [risk.cause for risk in kind.side_effects(registered, rabbit, params)] == causes
+
+
+def test_a_queue_that_can_expire_during_a_pause_is_a_risk_of_loss(registered: Cluster, rabbit: Side) -> None:
+    rabbit.declare("brief", messages=1, arguments={"x-expires": 15_000})
+    refusal = refusal_of(plan_migration(registered))
+    assert "brief: on either side, it is deleted with its messages after 15,000 ms" in refusal
+    assert "--accept-risk loss" in refusal

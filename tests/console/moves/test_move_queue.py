@@ -670,7 +670,7 @@ def test_an_expiring_destination_is_renewed_during_a_slow_poll(
 ) -> None:
     for cluster in (fake, shop):
         cluster.put(queue("orders", messages=3, ready=3, arguments={"x-expires": 20_000}))
-    job = MoveQueue().new_job(plan(row).params, 1)
+    job = MoveQueue().new_job(plan(row, accept_risks=["loss"]).params, 1)
     renewed_at: list[float] = []
     monkeypatch.setattr(
         shop.topology(), "declare_queue", lambda *args, **kwargs: renewed_at.append(clock.monotonic())
@@ -733,3 +733,25 @@ def test_a_policy_is_a_risk_for_the_empty_destination_of_a_shovel_with_a_backlog
     shovel = Link("/", "drain", "dynamic", "running", destination=destination, backlog=backlog)
     fake.health_report = Health(shovels=(shovel,))
     assert ttl_policy_risks(row.slug) == at_risk
+
+
+@pytest.mark.parametrize(
+    ("state", "arguments", "is_risk"),
+    [
+        ({"messages": 3, "ready": 3}, {"x-expires": 20_000}, True),
+        ({"consumers": 1}, {"x-expires": 20_000}, True),
+        ({}, {"x-expires": 20_000}, False),
+        ({"consumers": 1}, {"x-expires": 20_000, "x-message-ttl": 10_000}, False),
+    ],
+)
+def test_a_queue_that_can_expire_during_a_pause_is_a_risk_of_loss(
+    row: Cluster,
+    fake: FakeCluster,
+    shop: FakeCluster,
+    state: dict[str, Any],
+    arguments: dict[str, int],
+    is_risk: bool,
+) -> None:
+    fake.put(queue("orders", arguments=arguments, **state))
+    assert ("after 20,000 ms without consumers" in (plan(row).refusal or "")) == is_risk
+    assert not plan(row, accept_risks=["loss"]).refusal

@@ -66,6 +66,7 @@ from brokers.features.migration.verification import (
 from brokers.features.moves.controller import EXPIRED_MESSAGE
 from brokers.features.moves.delays import delay_risks, warn_of_waits
 from brokers.features.moves.execution import describe_incomplete_copies
+from brokers.features.moves.expiry import expiry_risks
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
 from brokers.features.moves.planning import (
     describe_blocked_messages,
@@ -202,6 +203,7 @@ class Migration(
         risks += link_risks(old, new, vhosts, to_rabbitmq=self.to_rabbitmq)
         risks += delay_risks((queue for view in views for queue in view.queues.values()), params)
         risks += retry_risks(old, queues, rabbitmq, keeps_routes=True)
+        risks += expiry_risks(old, queues)
         risks += nack_risks(old, new, queues) if self.to_rabbitmq else ()
         risks += policy_risks(new, extract_policies(absent), row=new_row)
         # ``transfers`` covers only the queues that the new side already has.

@@ -55,6 +55,7 @@ from brokers.features.moves.execution import (
     lossy_publishers,
     queue_names,
 )
+from brokers.features.moves.expiry import expiry_risks
 from brokers.features.moves.inspection import (
     InspectionResult,
     alteration_risks,
@@ -223,6 +224,7 @@ def _with_inspection(
         *moved,
         *alteration_risks(link.source, queues, contents, lossy_publishers(link)),
         *nack_risks(link.source, link.target, queues, link.target_vhost),
+        *expiry_risks(link.source, queues),
     ]
     route = create_router(link.source)
     if dropping := _find_dropping_sources(link, queues, route):
