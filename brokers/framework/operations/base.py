@@ -413,8 +413,6 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
     """True if the cluster does the work and continues without a worker, until ``halt`` is called."""
     runs_ahead: ClassVar[bool] = False
     """True if the cluster works ahead of the last checkpoint, so that every stop needs ``halt``."""
-    halts_when_superseded: ClassVar[bool] = False
-    """True if ``halt`` removes only resources of this operation, which a superseded process may have created."""
     must_halt: ClassVar[bool] = False
     """True if the operation stays open, instead of failing, while the cluster is unavailable for ``halt``."""
     has_instructions: ClassVar[bool] = False
@@ -482,6 +480,13 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
         stop on its own. The call is then retried for a while, and the error is reported with the failure.
 
         Changes to ``job.cursor`` are saved, so that the partial result includes the work that was stopped.
+        """
+
+    def undo_late_requests(self, cluster: Cluster, job: Job[P, C]) -> None:
+        """Delete the shovels that a frozen process may have started after ``halt``. Raises ``ClusterError``.
+
+        Called without a lease once an operation with ``runs_on_cluster`` has paused or ended, so it must leave the
+        resources of other operations alone.
         """
 
     def describe_stop(self, cursor: C) -> str:

@@ -178,27 +178,31 @@ def run_slice(
                 leases.keep_alive(Operation.objects.filter(pk=pk), LEASE_DURATION, operation.lease),
                 run_as(runner),
             ):
-                return run.execute(clock.monotonic() + seconds)
+                has_work = run.execute(clock.monotonic() + seconds)
         except Superseded:
             logger.info("this process no longer runs operation %d", pk)
-            _undo_late_request(operation)
-            return False
+            has_work = False
         finally:
             identity.check_database()
+        if not has_work:
+            _undo_late_requests(operation)
+        return has_work
 
 
-def _undo_late_request(operation: Operation) -> None:
-    """Halt an operation again that a successor has ended, because a request of this process may have come later."""
+def _undo_late_requests(operation: Operation) -> None:
+    """Clean up after an operation that has stopped, because a frozen process can still send one request.
+
+    The process that stops the operation undoes a request that came earlier, and the frozen one a later request.
+    """
     kind = OPERATION_TYPES[operation.kind]
-    if not (isinstance(kind, BackgroundOperation) and kind.halts_when_superseded):
+    if not (isinstance(kind, BackgroundOperation) and kind.runs_on_cluster):
         return
     if _runnable_operations().filter(pk=operation.pk).exists():
         return
-    job = Job(
-        operation.pk, kind.load(operation.params), kind.load_cursor(operation.cursor), was_interrupted=True
-    )
     try:
-        kind.halt(operation.cluster.adapter(), job)
+        kind.undo_late_requests(
+            operation.cluster.adapter(), kind.new_job(kind.load(operation.params), operation.pk)
+        )
     except ClusterError as error:
         logger.warning("operation %d may have left temporary resources: %s", operation.pk, error)
 

@@ -22,7 +22,7 @@ from brokers.adapters.embedded.content import EmbeddedContent
 from brokers.adapters.embedded.shovels import EmbeddedShovels
 from brokers.adapters.installation import DEFAULT_MAX_CONNECTIONS, Installation, configured_installation
 from brokers.adapters.interfaces.administration import PermissionRow, VHost
-from brokers.adapters.interfaces.shovels import LinkKey
+from brokers.adapters.interfaces.shovels import LinkKey, ShovelRoute
 from brokers.adapters.interfaces.topology import DELAYED_EXCHANGE_TYPE, Binding, ExchangeRow, ResourceKind
 from brokers.domain.content import DELAYED
 from brokers.domain.definition_items import Item, Omission
@@ -35,7 +35,8 @@ from brokers.features.clusters.forms import ClusterForm
 from brokers.features.links.operations import ResumeLink
 from brokers.features.migration import assessment, bridge, links
 from brokers.features.migration.assessment import Assessment
-from brokers.features.migration.cursor import FinishResult, MigrationCursor
+from brokers.features.migration.bridge import VHostBridge
+from brokers.features.migration.cursor import BridgeState, FinishResult, MigrationCursor
 from brokers.features.migration.definitions import (
     match_release,
     missing_definitions,
@@ -53,7 +54,7 @@ from brokers.features.moves import shovels as move_shovels
 from brokers.features.moves.planning import compressed_batch_risks, move_refusal, unknown_argument_warnings
 from brokers.framework.db.encrypted_fields import mask_secrets
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
-from brokers.framework.operations.base import Job, Plan
+from brokers.framework.operations.base import Job, Plan, Step
 from brokers.management.commands.adopt import (
     BLOCKED_EXIT_STATUS,
     Command,
@@ -1164,3 +1165,22 @@ def test_a_queue_that_can_expire_during_a_pause_is_a_risk_of_loss(registered: Cl
     refusal = refusal_of(plan_migration(registered))
     assert "brief: on either side, it is deleted with its messages after 15,000 ms" in refusal
     assert "--accept-risk loss" in refusal
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_a_shovel_that_a_frozen_worker_starts_after_the_end_is_deleted(
+    registered: Cluster, row: Cluster, embedded: Side, monkeypatch: pytest.MonkeyPatch, has_successor: bool
+) -> None:
+    operation = runner.confirm(MigrateVHost(), registered, plan_migration(registered))
+    name = VHostBridge(registered, row, "/", BridgeState()).links["old"].name + "-late"
+
+    def start_late(self: MigrateVHost, cluster: Side, job: Job) -> Iterator[Step]:
+        Operation.objects.filter(pk=job.pk).update(state=Operation.State.CANCELLED, lease="")
+        if has_successor:
+            record(registered, MIGRATE, Operation.State.RUNNING)
+        embedded.shovels().start("/", name, ShovelRoute("orders", ""))
+        yield Step(job.cursor)
+
+    monkeypatch.setattr(MigrateVHost, "steps", start_late)
+    assert not worker.run_slice(operation.pk)
+    assert embedded.shovels().started("/") == ({name} if has_successor else set())

@@ -421,6 +421,17 @@ class Migration(
         for bridge in bridges:
             bridge.close()
 
+    def undo_late_requests(self, cluster: Cluster, job: Job[AnyMigration, MigrationCursor]) -> None:
+        # A later operation uses the same names, and deletes the shovels that it does not need.
+        running = models.Operation.objects.filter(
+            cluster__slug=job.params.rabbitmq,
+            kind__in=(MIGRATE, ROLL_BACK),
+            state=models.Operation.State.RUNNING,
+        )
+        taken_over = {vhost for operation in running for vhost in StepScope.of(operation).vhosts}
+        vhosts = [vhost for vhost in job.params.vhosts if vhost not in taken_over]
+        self.halt(cluster, self.new_job(job.params.replace(vhosts=vhosts), job.pk))
+
     def compare_counts(
         self, cluster: Cluster, params: AnyMigration, result: MigrationResult
     ) -> Iterable[CountComparison]:

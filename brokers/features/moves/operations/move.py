@@ -121,7 +121,6 @@ class Move(MessageTransfer[AnyMove, AnyMoveResult, AnyMoveCursor]):
 
     unit = ""
     runs_on_cluster = True
-    halts_when_superseded = True
     verify_timeout_s = 10.0  # The statistics show a consumer of the destination only after several seconds.
 
     def shovel_targets(self, row: models.Cluster, params: AnyMove) -> Iterable[ShovelTarget]:
@@ -129,6 +128,9 @@ class Move(MessageTransfer[AnyMove, AnyMoveResult, AnyMoveCursor]):
 
     def halt(self, cluster: Cluster, job: Job[AnyMove, AnyMoveCursor]) -> None:
         ShovelBridge.from_params(cluster, job.params).close()
+
+    def undo_late_requests(self, cluster: Cluster, job: Job[AnyMove, AnyMoveCursor]) -> None:
+        self.halt(cluster, job)
 
     def indirect_risks(
         self, cluster: Cluster, params: AnyMove, transfers: Sequence[Transfer]

@@ -407,6 +407,16 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters, ConversionResul
                 % format_names(unfinished)
             )
 
+    def undo_late_requests(self, cluster: Cluster, job: ConversionJob) -> None:
+        # A later conversion of the same queue uses the same shovel.
+        running = models.Operation.objects.filter(
+            cluster__operations=job.pk, kind=self.name, state=models.Operation.State.RUNNING
+        )
+        taken_over = {key for operation in running for key in queue_keys(self.load(operation.params))}
+        for vhost, name in set(queue_keys(job.params)) - taken_over:
+            with suppress(NotFound):
+                cluster.shovels().stop(vhost, temporary_queue_name(name))
+
     def summary(self, result: ConversionResult) -> str:
         values = {"queues": plurals.queues(result.queues), "time": duration(result.seconds)}
         return _("Converted %(queues)s to the quorum type. Clients were locked out for %(time)s.") % values
