@@ -50,6 +50,22 @@ def request_and_reply(cluster: Cluster, client_node: str, server_node: str) -> N
         assert close_reason(error)[0] == 404
 
 
+def test_a_reply_that_is_in_transit_when_a_node_pauses_is_counted(cluster: Cluster) -> None:
+    def count_dropped() -> int:
+        [node] = [row for row in cluster.snapshot("node1")["nodes"] if row["name"] == "node1"]
+        return int(node["totals"]["replies_dropped"])
+
+    address = f"{REPLY_TO}.{cluster.node('node3').id}.token"
+    before = count_dropped()
+    with channel_on(cluster, "node1") as server:
+        cluster.pause("node3")
+        try:
+            server.basic_publish("", address, b"answer")
+            cluster.wait_for(lambda: count_dropped() == before + 1, "the reply is counted as dropped")
+        finally:
+            cluster.resume("node3")
+
+
 @pytest.mark.parametrize("server_node", ["node1", "node2"])
 def test_only_a_reply_to_an_invalid_address_is_returned(cluster: Cluster, server_node: str) -> None:
     assert (

@@ -253,7 +253,8 @@ class Node:
     - Bytes: ``received``, ``sent``.
     - Events: ``get_empty``, ``connections_opened``, ``connections_closed``, ``channels`` (opened),
       ``channels_closed``, ``queues_declared``, ``queues_created``, ``queues_deleted``, ``logins``,
-      ``logins_failed``, ``syncs``, ``refusals``, ``evictions`` (connections and links closed to free memory).
+      ``logins_failed``, ``syncs``, ``refusals``, ``evictions`` (connections and links closed to free memory),
+      ``replies_dropped`` (direct replies that may not have reached their channel).
     """
     queue_totals: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """Counters of the queue leaders on this node since it started, by queue type.

@@ -289,6 +289,7 @@ class Statistics(Component):
             "syncs": syncs,
             "refusals": broker.refusals.total,
             "evictions": broker.memory.eviction_count,
+            "replies_dropped": broker.replies.dropped_count,
         }
 
     def on_peer_report(self, node: rows.Node) -> rows.Node:

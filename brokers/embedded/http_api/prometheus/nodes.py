@@ -262,6 +262,11 @@ EXTRA_METRICS: Final = (
     NodeMetric("node_elections_total", "Elections started by the node", lambda node: node.elections, COUNTER),
     _counter("node_refusals_total", "Refused requests, and clients that the node has closed", "refusals"),
     _counter("node_evictions_total", "Connections and links that were closed to free memory", "evictions"),
+    _counter(
+        "node_direct_replies_dropped_total",
+        "Direct replies that were or may have been dropped",
+        "replies_dropped",
+    ),
     _disk_metric(
         "node_disk_scan_progress_ratio",
         "Progress of the disk scan, or 0 if none runs",

@@ -19,7 +19,8 @@ def test_replies_for_a_silent_node_are_held_in_order_and_up_to_a_limit() -> None
     sent = list[bytes]()
 
     def send(node: int, parts: Sequence[bytes], address: str) -> bool:
-        sent.append(parts[-1].strip())
+        if address:
+            sent.append(parts[-1].strip())
         return True
 
     replies = DirectReplies(1, send, is_silent=silent.__contains__)
@@ -30,6 +31,7 @@ def test_replies_for_a_silent_node_are_held_in_order_and_up_to_a_limit() -> None
     silent.clear()
     replies.deliver(f"{ADDRESS_PREFIX}2.token", b"", b"", b"last")
     assert sent == [b"other", b"first", b"large", b"last"]
+    assert replies.dropped_count == 1
 
 
 def test_an_address_on_a_silent_node_exists_without_a_query() -> None:
@@ -73,5 +75,77 @@ def test_only_the_backlog_of_a_responsive_node_throttles_replies(
             node.clients.replies.sending_vhosts.add("/")
             node.clients.components.alarms.tick()
         assert node.broker.flow.blocks("/") is not is_silent
+
+    run(scenario)
+
+
+class Peer:
+    """Node 2, which has no reply consumer and reads the frames of node 1 only on request."""
+
+    def __init__(self) -> None:
+        self.frames: list[bytes] = []
+        self.has_backlog = False
+        self.sender = DirectReplies(1, self._queue_frame, has_backlog=lambda node: self.has_backlog)
+        self.receiver = DirectReplies(2, self._answer)
+
+    def _queue_frame(self, node: int, parts: Sequence[bytes], address: str) -> bool:
+        self.frames.append(b"".join(parts))
+        return True
+
+    def _answer(self, node: int, parts: Sequence[bytes], address: str) -> bool:
+        self.sender.receive(2, b"".join(parts), b"")
+        return True
+
+    def reply(self) -> None:
+        self.sender.deliver(f"{ADDRESS_PREFIX}2.token", b"", b"", b"reply")
+        self.sender.tick()
+
+    def read(self) -> None:
+        while self.frames:
+            self.receiver.receive(1, self.frames.pop(0), b"")
+
+
+def test_a_broken_connection_counts_only_the_replies_that_the_peer_has_not_confirmed(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    peer = Peer()
+    peer.reply()
+    peer.read()
+    assert not peer.sender.needs_tick()
+    peer.reply()
+    peer.reply()
+    peer.sender.peer_down(2)
+    assert peer.sender.dropped_count == 2
+    assert "Up to 2 direct replies for the clients of node 2 were dropped" in caplog.text
+    assert not peer.sender.needs_tick()
+
+
+def test_a_barrier_does_not_confirm_a_reply_that_it_could_overtake() -> None:
+    peer = Peer()
+    peer.has_backlog = True
+    peer.reply()
+    peer.frames.pop(0)
+    peer.read()
+    peer.sender.peer_down(2)
+    assert peer.sender.dropped_count == 1
+
+
+def test_replies_without_a_channel_or_a_connection_are_counted() -> None:
+    replies = DirectReplies(1, lambda *frame: False)
+    for node in (1, 2):
+        replies.deliver(f"{ADDRESS_PREFIX}{node}.token", b"", b"", b"reply")
+    assert replies.dropped_count == 2
+
+
+def test_a_node_reports_the_replies_that_were_in_transit_to_a_lost_peer(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        node = broker.node
+        with monkeypatch.context() as patch:
+            patch.setattr(node.peers, "send", lambda *frame: True)
+            node.clients.replies.deliver(f"{ADDRESS_PREFIX}2.token", b"", b"", b"reply")
+        node.peers.handler.on_peer_down(2)
+        assert node.broker.replies.dropped_count == 1
 
     run(scenario)

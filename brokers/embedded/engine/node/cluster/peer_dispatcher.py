@@ -57,6 +57,7 @@ class PeerDispatcher:
         self._lease.peer_down(node)
         self._directory.stopping_nodes.pop(node, None)
         self._calls.peer_down(node)
+        self._replies.peer_down(node)
         self._isolation.peer_down()
         if node in self._lease.released:
             self.on_peer_exited(node)

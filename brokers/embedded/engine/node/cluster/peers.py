@@ -722,10 +722,14 @@ class Peers:
         self._dirty[connection] = None
         return True
 
+    def waiting_bytes(self, node: int, channel: int) -> int:
+        """Return the bytes of ``channel`` that wait for room in the flow control window of ``node``."""
+        connection = self.connections.get(node)
+        return 0 if connection is None else connection.outbox.waiting[channel]
+
     def is_backlogged(self, node: int, channel: int) -> bool:
         """Return whether producers must pause because too much of ``channel`` is queued for ``node``."""
-        connection = self.connections.get(node)
-        size = 0 if connection is None else connection.outbox.waiting[channel]
+        size = self.waiting_bytes(node, channel)
         return size > self._max_backlog_bytes or (channel == REPLY and size > MAX_REPLY_BACKLOG_BYTES)
 
     def drop(self, node: int, channel: int, lane: Hashable) -> None:

@@ -65,6 +65,7 @@ class MessagingAssembly:
             lease.is_current,
             self.lost_nodes.is_silent,
             lambda node: node in peers.connections,
+            lambda node: peers.waiting_bytes(node, REPLY) > 0,
         )
         alarms = Alarms(cluster, queues, flow, self.shares, self.replies)
         backpressure = QueueBackpressure(cluster, queues, alarms, connections)

@@ -117,7 +117,7 @@ class NodeBroker:
         connections = clients.connections
         self._me = local.me.id
         self._metadata = metadata
-        self._replies = replies
+        self.replies = replies
         self._isolation = isolation
         self._guard = cluster.guard
         self._now = scheduler.now
@@ -333,7 +333,7 @@ class NodeBroker:
         else:
             release()
         self.requests.abandon(channel)
-        self._replies.forget(channel)
+        self.replies.forget(channel)
         self.router.forget_channel(channel)
 
     def disconnect(self, predicate: Callable[[Connection], bool], reason: str) -> int:

@@ -3,11 +3,13 @@
 A channel that consumes from the pseudo-queue ``amq.rabbitmq.reply-to`` gets an address, which replaces
 ``reply_to`` in its requests. A message published to that address through the default exchange reaches the
 channel from any node. Replies are not stored: a reply whose channel is gone is dropped, as in RabbitMQ
-(https://www.rabbitmq.com/docs/direct-reply-to).
+(https://www.rabbitmq.com/docs/direct-reply-to). A node counts the replies that it drops, and those that another
+node had not confirmed when their connection broke.
 """
 
 from __future__ import annotations
 
+import logging
 import secrets
 from collections.abc import Callable, Sequence
 from hashlib import sha256
@@ -21,6 +23,10 @@ from brokers.embedded.engine.core.client import (
     ClientConsumer,
     Outcome,
 )
+from brokers.embedded.engine.safe_log import RateLimit
+
+_log = logging.getLogger(__name__)
+_log.addFilter(RateLimit())
 
 ADDRESS_PREFIX = DIRECT_REPLY_TO + "."
 
@@ -61,6 +67,7 @@ class DirectReplies:
     and returns False if the peer is unreachable. Replies are held while ``is_current()`` is false, because
     the node may have missed a revocation. The replies for a peer are held while ``is_silent(node)``: it may be
     paused, and its clients may still wait for them. A client of this node never waits for such a peer.
+    ``has_backlog(node)`` is true while frames for a peer wait to be sent, and a later frame could overtake them.
     """
 
     def __init__(
@@ -70,7 +77,9 @@ class DirectReplies:
         is_current: Callable[[], bool] = lambda: True,
         is_silent: Callable[[int], bool] = lambda node: False,
         is_connected: Callable[[int], bool] = lambda node: True,
+        has_backlog: Callable[[int], bool] = lambda node: False,
     ) -> None:
+        self._has_backlog = has_backlog
         self._is_current = is_current
         self.is_silent = is_silent
         self._is_connected = is_connected
@@ -84,6 +93,12 @@ class DirectReplies:
         self._pending_queries: dict[int, tuple[int, Callable[[bool], None]]] = {}
         """The queried node and the callback, by query ID."""
         self._last_query_id = 0
+        self._unconfirmed: dict[int, int] = {}
+        """The number of replies that each peer is not known to have received."""
+        self._barriers: dict[int, tuple[int, int]] = {}
+        """By peer, the ID of the query whose result confirms the replies before it, and their number."""
+        self.dropped_count = 0
+        """The replies that have not reached their channel, or may not have."""
         self.reschedule: Callable[[], None] = lambda: None
         """Called when ``needs_tick`` becomes true."""
         self.sending_vhosts: set[str] = set()
@@ -142,17 +157,20 @@ class DirectReplies:
         if self.is_silent(node):
             on_result(True)
             return
-        self._last_query_id += 1
-        raw = address.encode()
-        if not self._send(
-            node, [_QUERY_HEADER.pack(EXISTS_QUERY, self._last_query_id, len(raw)), raw], address
-        ):
+        if not self._send_query(node, address):
             on_result(False)
             return
         self._pending_queries[self._last_query_id] = node, on_result
         self.reschedule()
         if len(self._pending_queries) > MAX_PENDING_QUERIES:
             del self._pending_queries[next(iter(self._pending_queries))]
+
+    def _send_query(self, node: int, address: str) -> bool:
+        self._last_query_id += 1
+        raw = address.encode()
+        return self._send(
+            node, [_QUERY_HEADER.pack(EXISTS_QUERY, self._last_query_id, len(raw)), raw], address
+        )
 
     def deliver(self, address: str, route: bytes, header: bytes, body: bytes) -> None:
         """Deliver a reply to the channel that has ``address``, if there is one."""
@@ -167,20 +185,40 @@ class DirectReplies:
             self._held.setdefault(node, []).append((address, route, header, body))
             self.reschedule()
             self._held_bytes += ITEM_OVERHEAD_BYTES + len(route) + len(header) + len(body)
+        else:
+            self._report_loss(1, node, "too many replies are waiting for it")
+
+    def _report_loss(self, count: int, node: int, reason: str) -> None:
+        self.dropped_count += count
+        _log.warning(
+            "Up to %d direct replies for the clients of node %d were dropped: %s", count, node, reason
+        )
 
     def _can_send_to(self, node: int) -> bool:
         return self._is_current() if node == self._me else not self.is_silent(node)
 
     def needs_tick(self) -> bool:
-        return bool(self._held or self._pending_queries)
+        return bool(self._held or self._pending_queries or self._unconfirmed)
 
     def tick(self) -> None:
-        """Send held replies, and answer the queries to peers that have stopped responding."""
+        """Send held replies and barriers, and answer the queries to peers that have stopped responding."""
         self._resume_deliveries()
+        for node, count in self._unconfirmed.items():
+            if node not in self._barriers and not self._has_backlog(node) and self._send_query(node, ""):
+                self._barriers[node] = self._last_query_id, count
         for number, (node, _) in list(self._pending_queries.items()):
             is_silent = self.is_silent(node)
             if is_silent or not self._is_connected(node):
                 self._finish_query(number, is_silent)
+
+    def _finish_barrier(self, node: int, number: int) -> None:
+        barrier = self._barriers.get(node)
+        if barrier is None or barrier[0] != number:
+            return
+        del self._barriers[node]
+        self._unconfirmed[node] -= barrier[1]
+        if not self._unconfirmed[node]:
+            del self._unconfirmed[node]
 
     def _finish_query(self, number: int, exists: bool) -> None:
         if number in self._pending_queries:
@@ -198,13 +236,27 @@ class DirectReplies:
         if node != self._me:
             raw = address.encode()
             head = _REPLY_HEADER.pack(REPLY, len(raw), len(route), len(header))
-            self._send(node, [head + raw + route + header, body], address)
+            if not self._send(node, [head + raw + route + header, body], address):
+                self._report_loss(1, node, "it is unreachable")
+            elif node in self._unconfirmed:
+                self._unconfirmed[node] += 1
+            else:
+                self._unconfirmed[node] = 1
+                self.reschedule()
             return
         consumer = self._consumers.get(address)
         if consumer is not None and consumer.channel.connection.can_deliver:
             consumer.send([(0, False, route, header, body)])  # Prefetch limits do not apply to replies.
+        else:  # The client has stopped waiting, which is too common for a warning.
+            self.dropped_count += 1
 
     # -- other nodes ----------------------------------------------------------------------------------
+
+    def peer_down(self, node: int) -> None:
+        """Count the replies that a broken connection may have lost. Sending them again could duplicate them."""
+        self._barriers.pop(node, None)
+        if count := self._unconfirmed.pop(node, 0):
+            self._report_loss(count, node, "the connection to it broke")
 
     def receive(self, node: int, frame: bytes, rest: bytes) -> None:
         """Handle a peer's frame, with a large body in ``rest``. Raise ``ValueError`` if it is malformed."""
@@ -220,6 +272,7 @@ class DirectReplies:
             self._send(node, [_RESULT_FRAME.pack(EXISTS_RESULT, number, queried in self._consumers)], queried)
         elif kind == EXISTS_RESULT and len(frame) == _RESULT_FRAME.size:
             _, number, exists = _RESULT_FRAME.unpack(frame)
+            self._finish_barrier(node, number)
             self._finish_query(number, exists)
         else:
             raise ValueError(
