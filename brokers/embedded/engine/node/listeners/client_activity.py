@@ -223,6 +223,8 @@ class ClientActivity:
         at = self._clock() / 1000
         peer = connection.peer.partition(" -> ")[0]
         entries = self._consumers if action in ("consumes", "left") else self._queues
+        if messages:  # Each removal of messages is recorded, because an earlier entry does not count them.
+            subject = subject, at
         key = action, (connection.vhost, subject), connection.user, peer.rpartition(":")[0]
         previous = entries.get(key)
         if previous is not None and 0 <= at - previous.at < DEDUPLICATION_WINDOW_S:
