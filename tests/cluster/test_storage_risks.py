@@ -10,6 +10,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers import models
 from brokers.adapters.embedded.browser import EmbeddedBrowser
+from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.adapters.republishing import MessageSummary
 from brokers.domain.effects import Authority, required_authority
@@ -155,6 +156,16 @@ def test_a_policy_counts_the_messages_that_are_on_their_way(shop: Shop) -> None:
     run_to_success(operation)
     shop.wait_for_counts(dead=0, work=BACKLOG)
     assert shop.policy_causes("dead", {"message-ttl": 1}) == ["message-ttl"]
+
+
+def test_a_policy_counts_the_unknown_backlog_of_a_shovel(shop: Shop) -> None:
+    shop.declare("inbox")
+    shop.declare("unrelated")
+    source = {"src-uri": "amqp://127.0.0.1:1", "src-queue": "outbox"}
+    destination = {"dest-uri": "amqp://", "dest-queue": "inbox"}
+    shop.row.adapter().shovels().put(LinkKey("shovel", "/", "fetch"), source | destination)
+    assert shop.policy_causes("inbox", {"message-ttl": 1}) == ["message-ttl"]
+    assert shop.policy_causes("unrelated", {"message-ttl": 1}) == []
 
 
 def test_a_limit_and_a_binding_cannot_push_a_backlog_out_in_any_order(shop: Shop) -> None:
