@@ -392,6 +392,16 @@ class Job(Generic[P, C]):
         return max_size if not self.rate else max(1, min(max_size, self.rate // 4))
 
 
+@dataclass(frozen=True, slots=True)
+class ShovelTarget:
+    """The queues of one virtual host into which an operation shovels messages."""
+
+    cluster_slug: str
+    vhost: str
+    names: Sequence[str] | None = None
+    """None stands for all queues."""
+
+
 class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
     """An operation whose ``steps`` run in a worker and can be rate limited, paused, canceled and resumed."""
 
@@ -403,8 +413,6 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
     """True if the cluster does the work and continues without a worker, until ``halt`` is called."""
     runs_ahead: ClassVar[bool] = False
     """True if the cluster works ahead of the last checkpoint, so that every stop needs ``halt``."""
-    halts_when_superseded: ClassVar[bool] = False
-    """True if ``halt`` removes only resources of this operation, which a superseded process may have created."""
     must_halt: ClassVar[bool] = False
     """True if the operation stays open, instead of failing, while the cluster is unavailable for ``halt``."""
     has_instructions: ClassVar[bool] = False
@@ -451,6 +459,10 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
         """Return the ``side_effects`` of the remaining work. The guard checks them before each attempt."""
         return self.side_effects(row, cluster, job.params)
 
+    def shovel_targets(self, row: models.Cluster, params: P) -> Iterable[ShovelTarget]:
+        """Return the queues that the operation's shovels can fill. Does not contact any cluster."""
+        return ()
+
     def check_resume(self, params: P) -> None:
         """Raise ``ClusterError`` if this process's settings would fail the operation, so that it stays paused."""
 
@@ -468,6 +480,13 @@ class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
         stop on its own. The call is then retried for a while, and the error is reported with the failure.
 
         Changes to ``job.cursor`` are saved, so that the partial result includes the work that was stopped.
+        """
+
+    def undo_late_requests(self, cluster: Cluster, job: Job[P, C]) -> None:
+        """Delete the shovels that a frozen process may have started after ``halt``. Raises ``ClusterError``.
+
+        Called without a lease once an operation with ``runs_on_cluster`` has paused or ended, so it must leave the
+        resources of other operations alone.
         """
 
     def describe_stop(self, cursor: C) -> str:

@@ -66,6 +66,7 @@ from brokers.features.migration.verification import (
 from brokers.features.moves.controller import EXPIRED_MESSAGE
 from brokers.features.moves.delays import delay_risks, warn_of_waits
 from brokers.features.moves.execution import describe_incomplete_copies
+from brokers.features.moves.expiry import expiry_risks
 from brokers.features.moves.inspection import InspectionResult, alteration_risks
 from brokers.features.moves.planning import (
     describe_blocked_messages,
@@ -75,7 +76,7 @@ from brokers.features.moves.planning import (
 )
 from brokers.features.moves.shovels import POLL_INTERVAL_S, conflicting_move
 from brokers.framework.operations import worker
-from brokers.framework.operations.base import Job, Plan, PreconditionFailed, Step, refuse_if
+from brokers.framework.operations.base import Job, Plan, PreconditionFailed, ShovelTarget, Step, refuse_if
 from brokers.framework.operations.cluster_checks import format_if_any, format_names
 from brokers.framework.operations.conservation import (
     CountComparison,
@@ -202,8 +203,9 @@ class Migration(
         risks += link_risks(old, new, vhosts, to_rabbitmq=self.to_rabbitmq)
         risks += delay_risks((queue for view in views for queue in view.queues.values()), params)
         risks += retry_risks(old, queues, rabbitmq, keeps_routes=True)
+        risks += expiry_risks(old, queues)
         risks += nack_risks(old, new, queues) if self.to_rabbitmq else ()
-        risks += policy_risks(new, extract_policies(absent))
+        risks += policy_risks(new, extract_policies(absent), row=new_row)
         # ``transfers`` covers only the queues that the new side already has.
         for view in views if self.to_rabbitmq else ():
             for queue in filter(is_drained_by_migration, view.queues.values()):
@@ -408,12 +410,27 @@ class Migration(
             else [*describe_differences(old, new, params.vhosts), *short_copies],
         )
 
+    def shovel_targets(self, row: models.Cluster, params: AnyMigration) -> Iterable[ShovelTarget]:
+        # Messages follow their consumers, in both directions.
+        return [ShovelTarget(side.slug, vhost) for side in self._rows(params) for vhost in params.vhosts]
+
     def halt(self, cluster: Cluster, job: Job[AnyMigration, MigrationCursor]) -> None:
         bridges = [VHostBridge(*self._rows(job.params), vhost, BridgeState()) for vhost in job.params.vhosts]
         for bridge in bridges:  # The shovels must stop even if RabbitMQ is unreachable.
             bridge.stop_shovels()
         for bridge in bridges:
             bridge.close()
+
+    def undo_late_requests(self, cluster: Cluster, job: Job[AnyMigration, MigrationCursor]) -> None:
+        # A later operation uses the same names, and deletes the shovels that it does not need.
+        running = models.Operation.objects.filter(
+            cluster__slug=job.params.rabbitmq,
+            kind__in=(MIGRATE, ROLL_BACK),
+            state=models.Operation.State.RUNNING,
+        )
+        taken_over = {vhost for operation in running for vhost in StepScope.of(operation).vhosts}
+        vhosts = [vhost for vhost in job.params.vhosts if vhost not in taken_over]
+        self.halt(cluster, self.new_job(job.params.replace(vhosts=vhosts), job.pk))
 
     def compare_counts(
         self, cluster: Cluster, params: AnyMigration, result: MigrationResult

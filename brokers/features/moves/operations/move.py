@@ -55,6 +55,7 @@ from brokers.features.moves.execution import (
     lossy_publishers,
     queue_names,
 )
+from brokers.features.moves.expiry import expiry_risks
 from brokers.features.moves.inspection import (
     InspectionResult,
     alteration_risks,
@@ -96,6 +97,7 @@ from brokers.framework.operations.base import (
     Plan,
     PreconditionFailed,
     QueueOperation,
+    ShovelTarget,
     Step,
     refuse_if,
     refuse_if_unmasking,
@@ -119,11 +121,16 @@ class Move(MessageTransfer[AnyMove, AnyMoveResult, AnyMoveCursor]):
 
     unit = ""
     runs_on_cluster = True
-    halts_when_superseded = True
     verify_timeout_s = 10.0  # The statistics show a consumer of the destination only after several seconds.
+
+    def shovel_targets(self, row: models.Cluster, params: AnyMove) -> Iterable[ShovelTarget]:
+        return [ShovelTarget(params.to_cluster, params.to_vhost, queue_names(params))]
 
     def halt(self, cluster: Cluster, job: Job[AnyMove, AnyMoveCursor]) -> None:
         ShovelBridge.from_params(cluster, job.params).close()
+
+    def undo_late_requests(self, cluster: Cluster, job: Job[AnyMove, AnyMoveCursor]) -> None:
+        self.halt(cluster, job)
 
     def indirect_risks(
         self, cluster: Cluster, params: AnyMove, transfers: Sequence[Transfer]
@@ -219,6 +226,7 @@ def _with_inspection(
         *moved,
         *alteration_risks(link.source, queues, contents, lossy_publishers(link)),
         *nack_risks(link.source, link.target, queues, link.target_vhost),
+        *expiry_risks(link.source, queues),
     ]
     route = create_router(link.source)
     if dropping := _find_dropping_sources(link, queues, route):
@@ -496,7 +504,7 @@ class MoveVHost(Move[MoveParameters, MoveVHostResult, MoveVHostCursor]):
             warnings.append(
                 _("The limit max-bytes will not be copied, because RabbitMQ does not support it.")
             )
-        risks = dict.fromkeys(map(_hide_federated_exchange, import_risks(link.target, missing)))
+        risks = dict.fromkeys(map(_hide_federated_exchange, import_risks(link.target, missing, other)))
         effects = [Effect("move", "vhost", vhost, vhost), *risks]
         plan = Plan(tuple(lines), tuple(warnings), {"queues": resolved.names}, resolved, effects=effects)
         return _with_inspection(plan, row, link, moving)

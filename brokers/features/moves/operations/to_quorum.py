@@ -69,6 +69,7 @@ from brokers.framework.operations.base import (
     Job,
     Plan,
     PreconditionFailed,
+    ShovelTarget,
     Step,
     refuse_if,
 )
@@ -371,6 +372,11 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters, ConversionResul
         if cluster.administration().stored_limits(vhost).get(CONNECTION_LIMIT_KEY) == 0:
             yield _("Clients cannot connect to the virtual host %s, because max-connections is 0.") % vhost
 
+    def shovel_targets(
+        self, row: models.Cluster, params: ConvertToQuorumParameters
+    ) -> Iterable[ShovelTarget]:
+        return [ShovelTarget(row.slug, vhost, [name]) for vhost, name in queue_keys(params)]
+
     def rollback(self, cluster: Cluster, cursor: ConversionCursor) -> None:
         if cursor.queues:
             _unlock_clients(cluster, cursor)
@@ -400,6 +406,16 @@ class ConvertToQuorum(MessageTransfer[ConvertToQuorumParameters, ConversionResul
                 _("Messages of %s remain in a temporary queue. Run the conversion again to resume.")
                 % format_names(unfinished)
             )
+
+    def undo_late_requests(self, cluster: Cluster, job: ConversionJob) -> None:
+        # A later conversion of the same queue uses the same shovel.
+        running = models.Operation.objects.filter(
+            cluster__operations=job.pk, kind=self.name, state=models.Operation.State.RUNNING
+        )
+        taken_over = {key for operation in running for key in queue_keys(self.load(operation.params))}
+        for vhost, name in set(queue_keys(job.params)) - taken_over:
+            with suppress(NotFound):
+                cluster.shovels().stop(vhost, temporary_queue_name(name))
 
     def summary(self, result: ConversionResult) -> str:
         values = {"queues": plurals.queues(result.queues), "time": duration(result.seconds)}
