@@ -105,6 +105,29 @@ def test_a_message_that_breaks_each_connection_outlasts_a_low_delivery_limit(
         assert shovel.destination.take(1) == [0]
 
 
+def test_a_message_that_a_crash_costs_its_last_delivery_attempt_is_reported(
+    rabbit: RabbitCluster, tmp_path: Path
+) -> None:
+    with Cluster(tmp_path / "home", 1) as cluster:
+        cluster.start()
+        node = cluster.node("node1")
+        with closing(Shovel(cluster, Queue(rabbit.ports[0]), Queue(node.amqp, is_local=True))) as shovel:
+            shovel.source.declare({"x-queue-type": "quorum", "x-delivery-limit": 0})
+            proxy = shovel.throttle(shovel.source)
+            shovel.define()
+            shovel.wait_for("running")
+            shovel.pause()
+            shovel.pause(False)
+            assert shovel.wait_for("running").error == ""
+
+            shovel.source.publish([0], size=100_000)
+            proxy.wait_until_stalled()
+            cluster.restart("node1")
+            shovel.wait_for("running", "may have dropped messages")
+            shovel.source.publish([1])
+            assert shovel.destination.take(1) == [1]
+
+
 @pytest.mark.slow
 def test_killed_rabbitmq_loses_nothing_at_either_end(nodes: Cluster, tmp_path: Path) -> None:
     require_rabbitmq(REFERENCE)

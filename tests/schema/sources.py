@@ -88,6 +88,7 @@ JSON_BUILDERS: Final = {
     "control.protocol": ("ControlError.as_dict", "build_request", "split_data"),
     "core.queue.snapshot_header": ("SnapshotHeader",),
     "links.federation": ("FederatedExchangeLink",),
+    "links.link": ("Link",),
     "links.shovel": ("Shovel", "_build_stream_progress"),
     "management.archive_lease": ("ArchiveLeaseApi._describe",),
 }

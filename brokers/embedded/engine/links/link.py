@@ -81,7 +81,11 @@ class LinkSpec:
 
 
 class Link(ABC):
-    """Keeps both ends connected, independently of each other. An exception in a hook reconnects its end."""
+    """Keeps both ends connected, independently of each other. An exception in a hook reconnects its end.
+
+    The checkpoint has ``may_hold_deliveries`` from before a subscription to a source that can have a delivery
+    limit, until a stop that returns no message to it. The next run reports any other end, even a crash.
+    """
 
     def __init__(self, host: LinkHost, spec: LinkSpec) -> None:
         self.host = host
@@ -109,6 +113,8 @@ class Link(ABC):
         self._resubscribe_delay_s = 0.0
         self._consume_at = -inf
         self._has_redelivery = False
+        self.has_ignored_delivery = False
+        """True if the current source connection has a delivery that the link neither holds nor acknowledges."""
         self._failed_deliveries = 0
         """The consecutive source connections that may have used a delivery attempt of the same message."""
         self._broken_deliveries = 0
@@ -189,9 +195,11 @@ class Link(ABC):
         self._max_unacked = prefetch if is_safe else min(prefetch, self.safe_prefetch)
         await source.request(m.BasicQos(0, self._max_unacked), m.BasicQosOk)
         method = m.BasicConsume(queue, tag, arguments={**_CONSUMER_TIMEOUT, **arguments})
+        self._has_delivery_limit = not (source.is_mqconsole or OFFSET_ARGUMENT in arguments)
+        if self._has_delivery_limit and "may_hold_deliveries" not in self.checkpoint:
+            await self.save_checkpoint(self.checkpoint | {"may_hold_deliveries": True})
         self._subscribed_at = time.monotonic()
         self._is_source_responsive = False
-        self._has_delivery_limit = not (source.is_mqconsole or OFFSET_ARGUMENT in arguments)
         self._is_subscribing = True
         self.consumer_tag = (await source.request(method, m.BasicConsumeOk)).consumer_tag
         self._is_subscribing = False
@@ -262,6 +270,8 @@ class Link(ABC):
         return f"{kind} {self.row.name!r} in vhost {self.vhost!r}"
 
     def start(self) -> None:
+        if "may_hold_deliveries" in self.checkpoint:
+            self._report(f"the link's previous run was interrupted; {_REQUEUE_NOTICE}")
         self.update_status()
         if not self.spec.parameter.is_paused:
             self._tasks = [
@@ -279,7 +289,7 @@ class Link(ABC):
             task.cancel()
         for client in self._clients.values():
             client.abort()
-        if self._has_delivery_limit and not all(message.is_done for message in self.forwarder.unacked):
+        if self._has_delivery_limit and "may_hold_deliveries" in self.checkpoint:
             _log.warning("%s has stopped; %s", self, _REQUEUE_NOTICE)
         self._discard_messages()
         if is_deleted:
@@ -312,7 +322,13 @@ class Link(ABC):
             source.may_read.set()
             await self.cancel(source)  # The last acks would otherwise make room for more deliveries.
             await self.acknowledge_last(source)
+            is_settled = all(message.is_done for message in self.forwarder.unacked)
+            is_settled &= not (self.has_ignored_delivery or self._discarded)
             await source.close()
+            if is_settled and "may_hold_deliveries" in self.checkpoint:
+                checkpoint = dict(self.checkpoint)
+                del checkpoint["may_hold_deliveries"]
+                await self.save_checkpoint(checkpoint)
 
     async def _connect(self, end: str, uri: AmqpUri) -> Client:
         direct_queue = self.spec.direct_queue if end == "destination" else None
@@ -433,7 +449,7 @@ class Link(ABC):
                 self.safe_prefetch = 1
             self.source = self.consumer_tag = self._subscribed_at = None
             self._uncommitted_acks = self._delivered = self._discarded = 0
-            self._has_redelivery = False
+            self._has_redelivery = self.has_ignored_delivery = False
             self.row = replace(self.row, backlog=None)
             forwarder.on_source_lost()
 
@@ -492,7 +508,9 @@ class Link(ABC):
     def _on_message(self, message: Message) -> None:
         self._delivered += 1
         self._has_redelivery |= message.is_redelivered
-        if not self.is_stopping:
+        if self.is_stopping:
+            self.has_ignored_delivery = True
+        else:
             self.on_delivery(message)
 
     def _on_confirm(self, method: m.BasicAck | m.BasicNack) -> None:

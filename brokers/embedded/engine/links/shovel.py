@@ -59,6 +59,8 @@ NEWER_MESSAGE_TIMEOUT_S: Final = 0.5
 """The same for a timestamp, after the stream has just delivered a message. Most reconnects wait this long."""
 CAUGHT_UP_POLLS: Final = 3
 """A stream is read to its end if it delivers nothing while its broker answers this many polls, a second apart."""
+_LINK_KEYS: Final = ("queue", "binding", "may_hold_deliveries")
+"""The keys of the checkpoint that an edit does not reset."""
 _STREAM_KEYS: Final = frozenset({"offset", "since", "cursor", "last", "read_before"})
 _FILTER_ARGUMENT: Final = "x-stream-filter"
 _CURSOR_HEADER: Final = frozenset({CURSOR_ARGUMENT})
@@ -318,7 +320,7 @@ class Shovel(Link):
         shovel = self._shovel
         saved = self.checkpoint
         limit = self._shovel.src_delete_after
-        progress: dict[str, Any] = {key: saved[key] for key in ("queue", "binding") if key in saved}
+        progress: dict[str, Any] = {key: saved[key] for key in _LINK_KEYS if key in saved}
         stream = self._describe_source() | {"source": [self._queue, None, True]}
         if not self._is_stream and has_same_source(saved.get("former_stream", saved), stream):
             # The shovel declares a deleted stream as a queue, which the user may then replace with a stream again.
@@ -364,6 +366,7 @@ class Shovel(Link):
             self._quota -= 1
         else:
             self._counted.clear()  # No later delivery may be forwarded: its ack would cover this one.
+            self.has_ignored_delivery = True
             return
         super().on_delivery(message)
 

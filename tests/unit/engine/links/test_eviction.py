@@ -161,6 +161,29 @@ def test_interrupted_messages_back_off_and_stop_before_the_delivery_limit(
         assert "delivery limit; restart the link" in successor._errors["source"]
 
 
+@pytest.mark.parametrize("end", ["idle stop", "crash", "held delivery", "late delivery", "failed close"])
+def test_the_next_run_reports_any_end_that_can_requeue_a_message(
+    monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    shovel = EvictedShovel(monkeypatch, end)
+    shovel.destination = None
+    source = shovel.source = AsyncMock(is_mqconsole=False, may_read=Mock())
+    asyncio.run(shovel.consume(source, "a", 1, {}))
+    if end == "failed close":
+        source.close.side_effect = LinkError("connection reset")
+    if end.endswith("delivery"):
+        shovel.is_stopping = end == "late delivery"
+        shovel._on_message(Mock(tag=1, header=b"", body=b"", problem="", is_redelivered=False))
+    if end != "crash":
+        asyncio.run(shovel.stop(is_deleted=False))
+
+    successor = EvictedShovel(monkeypatch, end)
+    successor.spec = replace(shovel.spec, parameter=replace(shovel.spec.parameter, is_paused=True))
+    successor.checkpoint = shovel.mock_host.commit.call_args.args[0].checkpoint
+    successor.start()
+    assert ("may have dropped messages" in successor.row.error) == (end != "idle stop")
+
+
 def test_a_failed_subscription_is_retried_for_longer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(asyncio, "sleep", AsyncMock())
     monkeypatch.setattr(link, "current_lane", Mock())
