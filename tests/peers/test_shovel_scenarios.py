@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -154,7 +153,6 @@ def test_killed_rabbitmq_loses_nothing_at_either_end(nodes: Cluster, tmp_path: P
             shovel.destination.take_all_of(100, PREFETCH)
 
 
-@pytest.mark.slow
 def test_a_stream_that_is_recreated_with_the_same_bodies_is_read_again(
     rabbit: RabbitCluster, nodes: Cluster
 ) -> None:
@@ -165,12 +163,14 @@ def test_a_stream_that_is_recreated_with_the_same_bodies_is_read_again(
         until(lambda: (row := shovel.wait_for("running")).forwarded == 3 and not row.unacked, "it is saved")
         assert shovel.destination.take(3) == [0, 1, 2]
         shovel.pause()
-        next_second = int(time.time()) + 1
-        until(lambda: time.time() > next_second, "a timestamp can distinguish the streams")
+        shovel.pause(False)
+        shovel.source.publish([3])
+        assert shovel.destination.take(1) == [3]
+        shovel.pause()
         with shovel.source.channel() as channel:
             channel.queue_delete(shovel.source.name)
         shovel.source.declare({"x-queue-type": "stream"})
-        shovel.source.publish(range(4))
+        shovel.source.publish(range(5))
         shovel.pause(False)
         assert shovel.destination.take(1) == [0]
         shovel.wait_for("running", "the stream was replaced")

@@ -55,13 +55,19 @@ REREAD_TIMEOUT_S: Final = 5.0
 """A stream that delivers nothing for this long has no message at the requested offset."""
 EMPTY_STREAM_TIMEOUT_S: Final = 0.1
 """The same if its broker counts no messages. That count can be outdated, and omits a queue's history."""
-NEWER_MESSAGE_TIMEOUT_S: Final = 0.5
-"""The same for a timestamp, after the stream has just delivered a message. Most reconnects wait this long."""
+CONFIRM_STREAM_TIMEOUT_S: Final = 1.1
+"""The time that a stop waits for ``_confirm_stream``, which needs up to a second."""
+MAX_CLOCK_LAG_S: Final = 60
+"""The tolerated lag of RabbitMQ's clock. A stream that retains less than this time may be read again."""
 CAUGHT_UP_POLLS: Final = 3
 """A stream is read to its end if it delivers nothing while its broker answers this many polls, a second apart."""
 _LINK_KEYS: Final = ("queue", "binding", "may_hold_deliveries")
 """The keys of the checkpoint that an edit does not reset."""
 _STREAM_KEYS: Final = frozenset({"offset", "since", "cursor", "last", "read_before"})
+_NEWER: Final = "mqconsole-check-newer"
+_LAST: Final = "mqconsole-check-last"
+_FIRST: Final = "mqconsole-check-first"
+"""The tags of the consumers that check a stream from ``read_before``, from ``last`` and from its start."""
 _FILTER_ARGUMENT: Final = "x-stream-filter"
 _CURSOR_HEADER: Final = frozenset({CURSOR_ARGUMENT})
 _POSITION_HEADERS: Final = _CURSOR_HEADER | {OFFSET_ARGUMENT}
@@ -98,7 +104,8 @@ class Shovel(Link):
     - ``offset``: the next offset of a stream. Until the first delivery, ``since`` (Unix seconds) can replace it.
     - ``former_stream``: the ``source`` and ``uris`` of a stream that was replaced by a queue of another type.
     - ``cursor``: the history to which the offset belongs. Other brokers have none, so ``last`` holds the offset and
-      the checksum of a delivered message, and ``read_before`` a time after that delivery (Unix seconds).
+      the checksum of a delivered message, and ``read_before`` a time at which the stream existed (Unix seconds).
+      A stream without an older message may be a new one.
     - ``is_restored``: the shovel was created from a backup or promoted by force, and has not run since.
     - ``is_imported``: the same for a definitions file. ``refused_revision`` is the parameter's revision at which
       the source had another consumer.
@@ -118,6 +125,12 @@ class Shovel(Link):
         self._queue = ""
         self._expected_offset = 0
         """The offset at which the current connection has resumed, until its first delivery."""
+        self._has_position = False
+        """True if the checkpoint's offset belongs to the stream that the current connection reads."""
+        self._subscribed_until = self._polled_at = 0.0
+        """A Unix time at which that stream was not yet deleted, and the time that the next poll proves."""
+        self._first_read_before: float = inf
+        """A Unix time after a delivery of that stream, and before its deletion."""
         self._prefetch = self._shovel.src_prefetch_count
         self._quota: float = inf
         """The number of further deliveries to forward."""
@@ -158,6 +171,8 @@ class Shovel(Link):
 
     async def prepare_source(self, source: Client) -> str:
         shovel = self._shovel
+        self._subscribed_until = self._polled_at = time.time()
+        self._first_read_before = inf
         self._queue = queue = await self._bind_queue(source) if shovel.src_queue is None else shovel.src_queue
         if shovel.src_queue and not shovel.src_predeclared:
             await _ensure_queue(source, queue, shovel.src_queue_args)
@@ -176,8 +191,10 @@ class Shovel(Link):
         self._expected_offset = self.checkpoint.get("offset", 0)
         if self._is_stream and source.is_mqconsole:
             arguments[CURSOR_ARGUMENT] = self.checkpoint.get("cursor") or ""
+        is_intact = True
+        needs_check = bool(self.checkpoint.get("last"))
         if "offset" in self.checkpoint:
-            is_intact = not self.checkpoint.get("last") or await self._has_last_message(source, arguments)
+            is_intact = not needs_check or await self._verify_position(source, arguments)
             arguments[OFFSET_ARGUMENT] = self.checkpoint["offset"] if is_intact else "first"
         elif "since" in self.checkpoint:
             arguments[OFFSET_ARGUMENT] = Timestamp(self.checkpoint["since"])
@@ -186,8 +203,14 @@ class Shovel(Link):
             start = arguments.setdefault(OFFSET_ARGUMENT, "next")
             if isinstance(start, str) and start != "first":
                 await self._update_checkpoint(**await self._locate_start(source, start))
+        self._has_position = is_intact and "offset" in self.checkpoint
         if self._quota:
             await self.consume(source, queue, self._prefetch, arguments, shovel.src_consumer_name)
+        if needs_check:
+            # A reply could wait behind more deliveries than the link reads before its first acknowledgement.
+            source.send(m.BasicCancel(_FIRST, nowait=True))
+        if self._is_stream and not source.is_mqconsole and self._first_read_before == inf:
+            source.spawn(lambda: self._confirm_stream(source))
         if self._is_checkpointed:
             source.spawn(lambda: self._run_checkpoint_loop(source))
         return queue
@@ -229,6 +252,10 @@ class Shovel(Link):
         state = self.host.metadata.state
         if self._copy_queue and state.queue(self._copy_vhost, self._copy_queue).group != self._copy_group:
             raise LinkError("the destination was recreated, so the stream is copied again")
+        if self.consumer_tag is not None:
+            # The reply may have waited in the socket, so it proves only the time before its request.
+            self._subscribed_until = max(self._subscribed_until, self._polled_at)
+        self._polled_at = time.time()
         is_idle = self._is_stream and self.consumer_tag is not None and not self.forwarder.unacked
         self._idle_polls = self._idle_polls + 1 if is_idle else 0
 
@@ -257,7 +284,9 @@ class Shovel(Link):
                 if message.problem:
                     break
                 message.stream_header = message.header
-                return _build_stream_progress(source, message, is_forwarded=offset != start)
+                return _build_stream_progress(
+                    source, message, self._read_before, is_forwarded=offset != start
+                )
         return {"since": 0}
 
     async def _peek(self, source: Client, arguments: dict[str, Any], timeout_s: float) -> Message | None:
@@ -272,32 +301,75 @@ class Shovel(Link):
         source.on_message = forward
         return next(iter(messages), None)
 
-    async def _has_last_message(self, source: Client, arguments: dict[str, Any]) -> bool:
-        """Read the checkpoint's message again. It is missing or different if the stream was replaced."""
-        offset, checksum = self.checkpoint["last"]
-        message = await self._peek(source, arguments | {OFFSET_ARGUMENT: offset}, REREAD_TIMEOUT_S)
-        if message is None:
-            return False
-        found = _read_offset(message.header)
-        # If retention has removed the message, all remaining ones follow the checkpoint.
-        if found > offset:
-            return True
-        is_same = (found, crc32(message.body)) == (offset, checksum)
-        return is_same and not await self._is_newer_than_checkpoint(source, arguments)
+    async def _verify_position(self, source: Client, arguments: dict[str, Any]) -> bool:
+        """Return whether resuming at the checkpoint skips nothing. A replaced or stalled stream is read again.
 
-    async def _is_newer_than_checkpoint(self, source: Client, arguments: dict[str, Any]) -> bool:
-        """Return whether even the stream's first message was written after the checkpoint.
-
-        If the source's clock is ahead, only a stream that was younger than that difference is read again.
+        The consumer ``_FIRST`` stays subscribed, so that a later deletion of the stream fails the connection.
         """
-        if not (read_before := self.checkpoint.get("read_before")):
+        offset, checksum = self.checkpoint["last"]
+        read_before = self.checkpoint.get("read_before")
+        starts = {_NEWER: Timestamp(read_before or 0), _LAST: offset, _FIRST: "first"}
+        messages: dict[str, Message] = {}
+
+        def record(message: Message) -> None:
+            messages.setdefault(message.consumer_tag.decode(errors="replace"), message)
+
+        forward, source.on_message = source.on_message, record
+        for tag, start in starts.items():
+            await self.consume(source, self._queue, 1, arguments | {OFFSET_ARGUMENT: start}, tag)
+        # RabbitMQ serves a channel's consumers together, so ``_NEWER`` gets any message no later than the others.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REREAD_TIMEOUT_S):
+                await self.wait_until(lambda: _LAST in messages and _FIRST in messages)
+        has_answered = _LAST in messages and _FIRST in messages
+        for tag in (_NEWER, _LAST) if has_answered else starts:
+            await source.request(m.BasicCancel(tag), m.BasicCancelOk)
+        self.consumer_tag = None
+        source.on_message = forward
+        if not has_answered:
             return False
-        start = {OFFSET_ARGUMENT: Timestamp(read_before)}
-        newer = await self._peek(source, arguments | start, NEWER_MESSAGE_TIMEOUT_S)
-        if newer is None or newer.problem or _read_offset(newer.header) > self.checkpoint["last"][0]:
+        first = messages[_FIRST]
+        last = messages[_LAST]
+        found = _read_offset(last.header)
+        if found > offset and last.header == first.header:
+            return True  # Retention has removed the message, so all remaining ones follow the checkpoint.
+        is_filtered = found > offset and _FILTER_ARGUMENT in arguments
+        if (found, crc32(last.body)) != (offset, checksum) and not is_filtered:
             return False
-        first = await self._peek(source, arguments | {OFFSET_ARGUMENT: "first"}, REREAD_TIMEOUT_S)
-        return first is None or _read_offset(first.header) >= _read_offset(newer.header)
+        if read_before:
+            if _NEWER in messages and messages[_NEWER].header == first.header:
+                return False
+            self._first_read_before = read_before
+        return True
+
+    async def _confirm_stream(self, source: Client) -> None:
+        """Save a ``read_before`` that follows the stream's first message. Timestamps have only whole seconds."""
+        await self.wait_until(lambda: self._has_position)
+        second = int(time.time()) + 1
+        await asyncio.sleep(second - time.time())
+        await self.commit_acks(
+            source
+        )  # A deletion of the stream would cancel the consumer before this reply.
+        async with self._saving:
+            if self.consumer_tag is not None:
+                self._subscribed_until = max(self._subscribed_until, second)
+                self._first_read_before = second
+                await self._update_checkpoint(read_before=self._read_before)
+        self.pump()
+
+    @property
+    def _read_before(self) -> int:
+        """A time before any deletion of the stream, and if possible after its first message, in Unix seconds."""
+        latest = int(self._subscribed_until)
+        return int(min(latest, max(self._first_read_before, latest - MAX_CLOCK_LAG_S)))
+
+    async def _drain(self) -> None:
+        # Without a confirmed time, the next run would read a new stream again.
+        if self._is_stream and self._has_position and self.source and not self.source.is_mqconsole:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CONFIRM_STREAM_TIMEOUT_S):
+                    await self.wait_until(lambda: self._first_read_before < inf)
+        await super()._drain()
 
     async def _bind_queue(self, source: Client) -> str:
         """Bind a durable queue to ``src-exchange``, which collects messages while the shovel is disconnected."""
@@ -418,11 +490,13 @@ class Shovel(Link):
         while (remaining := self.checkpoint.get("remaining")) != 0:
             self.row = replace(self.row, remaining=remaining)
             await self.wait_until(lambda: unacked and not unacked[0].problem)
-            if self._is_stream and "offset" not in self.checkpoint:
+            if self._is_stream and not self._has_position:
                 # Starting at "next" again would skip messages after a failure.
                 await self._update_checkpoint(
-                    **_build_stream_progress(source, unacked[0], is_forwarded=False)
+                    **_build_stream_progress(source, unacked[0], self._read_before, is_forwarded=False)
                 )
+                self._has_position = True
+                self.pump()
             await asyncio.sleep(MIN_CHECKPOINT_INTERVAL_S)
             try:
                 async with asyncio.timeout(CHECKPOINT_INTERVAL_S):
@@ -447,7 +521,7 @@ class Shovel(Link):
             new = [message for message in messages if message.tag not in self._repeated_tags]
             changes: dict[str, Any] = {}
             if self._is_stream:
-                changes = _build_stream_progress(source, messages[-1], is_forwarded=True)
+                changes = _build_stream_progress(source, messages[-1], self._read_before, is_forwarded=True)
                 self._report_gap(changes["offset"], len(messages))
             else:
                 # The source can redeliver at most one prefetch of messages.
@@ -487,22 +561,22 @@ async def _is_remote_stream(client: Client, queue: str) -> bool:
     return False
 
 
-def _build_stream_progress(source: Client, message: Message, *, is_forwarded: bool) -> dict[str, Any]:
+def _build_stream_progress(
+    source: Client, message: Message, read_before: int, *, is_forwarded: bool
+) -> dict[str, Any]:
     """Return the checkpoint's keys for resuming at ``message``, or after it if it ``is_forwarded``."""
     offset = _read_offset(message.stream_header)
     cursor = None
     last = None
-    read_before = None
     if source.is_mqconsole:
         cursor = decode_selected_headers(message.stream_header, [CURSOR_ARGUMENT]).get(CURSOR_ARGUMENT)
     else:
         last = [offset, crc32(message.body)]
-        read_before = int(time.time()) + 1
     return {
         "offset": offset + 1 if is_forwarded else offset,
         "cursor": cursor,
         "last": last,
-        "read_before": read_before,
+        "read_before": read_before if last else None,
     }
 
 

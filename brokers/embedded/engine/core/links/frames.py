@@ -46,6 +46,7 @@ class Message:
     """True once the message may be acknowledged to the source."""
     problem: str = ""
     """Why the message cannot be forwarded. Its content may then be incomplete."""
+    consumer_tag: bytes = b""
 
     def describe_target(self) -> str:
         """Name the exchange or queue for the link's status. The routing key is client data, so it is left out."""
@@ -125,7 +126,8 @@ class FrameReader:
         key_start = 2 + int.from_bytes(route[:1])
         if key_start > len(route) or key_start + route[key_start - 1] != len(route):
             raise syntax_error("malformed exchange or routing key in basic.deliver")
-        return Message(int.from_bytes(payload[start : start + 8]), payload[start + 8] == 1, route)
+        tag = int.from_bytes(payload[start : start + 8])
+        return Message(tag, payload[start + 8] == 1, route, consumer_tag=payload[5:start])
 
     def _add_content(self, message: Message, kind: int, payload: bytes) -> bool:
         """Add a header or body frame to ``message``, and return whether it is complete."""
