@@ -420,17 +420,22 @@ def count_moved_messages(
         baseline = result.baselines[name]
         source = before.get((link.source_vhost, name))
         # Other consumers add to the first counter, rejections and other publishers to the second.
-        transferred = min(
-            (sources[name].counts.get("acked", 0) if name in sources else 0) - (baseline.acked or 0),
-            destination.counts.get("published", 0) - baseline.destination.counts.get("published", 0),
-        )
+        acked = (sources[name].counts.get("acked", 0) if name in sources else 0) - (baseline.acked or 0)
+        published = destination.counts.get("published", 0) - baseline.destination.counts.get("published", 0)
+        transferred = min(acked, published)
+        can_expire = params.inspection_of(name).has_expiration or bool(source and source.ttl is not None)
+        limit = source.settings.delivery_limit if source else None
+        is_drained = name in sources and sources[name].messages == 0 and name not in result.failed
+        # A message that the source has dropped at its delivery limit is in none of these counts.
+        arrived = max(acked, published, destination.message_count.known_part - baseline.destination.depth)
+        if limit is not None and is_drained and not can_expire and acked > 0 and arrived < baseline.backlog:
+            cause = f"delivery-limit: {limit}"
+            yield CountComparison(queue_name(link.source_vhost, name), baseline.backlog, arrived, cause)
         is_upper_bound = False
         # The counters are absent at first, and a leader change resets them.
         if transferred <= 0:
             transferred = 0 if name in result.failed else baseline.backlog
-            is_upper_bound = params.inspection_of(name).has_expiration or bool(
-                source and source.ttl is not None
-            )
+            is_upper_bound = can_expire
         transfer = Transfer(destination, after[destination.key], transferred, source=source)
         yield compare_destination_depth(transfer, baseline.destination, is_upper_bound=is_upper_bound)
 

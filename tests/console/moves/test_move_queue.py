@@ -28,11 +28,13 @@ from brokers.domain.errors import RequestRejected
 from brokers.domain.types import ClusterUpdate
 from brokers.embedded.engine.control.definitions import SECTIONS
 from brokers.features.moves import shovels as move_shovels
-from brokers.features.moves.cursor import MoveCursor, MoveVHostResult
+from brokers.features.moves.cursor import MoveCursor, MoveResult, MoveVHostResult
+from brokers.features.moves.direction import QueueBaseline
+from brokers.features.moves.execution import count_moved_messages
 from brokers.features.moves.operations.move import MoveQueue, MoveVHost, vhost_definitions
 from brokers.features.moves.planning import delivery_limit_warnings, read_sizes
 from brokers.framework.operations.base import Plan, Step, refuse_if
-from brokers.framework.operations.conservation import Transfer
+from brokers.framework.operations.conservation import Baseline, Transfer, reconcile
 from brokers.framework.operations.transfers import dead_letter_risks
 from brokers.framework.permissions.authorization import OPERATE, AccessDenied
 from brokers.models import Cluster, RoleLimit
@@ -534,6 +536,23 @@ def test_rabbitmqs_shovel_can_use_up_a_delivery_limit(
         move_plan = plan(row)
         assert ("max_message_size" in " ".join(move_plan.lines)) == is_at_risk
         assert ("max_message_size" in (move_plan.refusal or "")) == (is_at_risk and is_large)
+
+
+@pytest.mark.parametrize("arrived", [2, 3])
+def test_a_message_that_the_source_drops_at_its_delivery_limit_is_reported(
+    row: Cluster, fake: FakeCluster, shop: FakeCluster, arrived: int
+) -> None:
+    arguments = {"x-delivery-limit": 5}
+    fake.put(queue("orders", messages=3, ready=3, bytes=3, arguments=arguments))
+    params = plan(row).params
+    fake.put(queue("orders", messages=0, ready=0, arguments=arguments, counts={"acked": arrived}))
+    shop.put(queue("orders", messages=arrived, ready=arrived, counts={"published": arrived}))
+    empty = Baseline(time.time(), depth=0, bytes=0, term=0, counts={}, had_consumers=False)
+    result = MoveResult(cluster="Shop", baselines={"orders": QueueBaseline(backlog=3, destination=empty)})
+    comparisons = count_moved_messages(move_shovels.ShovelBridge.from_params(fake, params), params, result)
+    problems = " ".join(text for comparison in comparisons for text in reconcile(comparison))
+    assert ("up to 1 of 3 messages are missing" in problems) == (arrived == 2)
+    assert bool(problems) == (arrived == 2)
 
 
 def test_a_busy_queue_does_not_count_as_small(
