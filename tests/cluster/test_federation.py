@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from urllib.parse import quote
 
 import pytest
 
@@ -53,6 +54,24 @@ def test_documented_commands(cluster: Cluster) -> None:
         wait_for_states(cluster, "running", "running")
         factory.basic_publish("", "jobs", b"job")
         assert next(local.consume("jobs", inactivity_timeout=WAIT_TIMEOUT_S))[2] == b"job"
+
+
+def test_the_binding_of_a_link_is_removed_only_on_the_downstream(
+    cluster: Cluster, open_site: OpenSite
+) -> None:
+    upstream = open_site(cluster, "up").create()
+    downstream = open_site(cluster, "down").create()
+    downstream.bind("a")
+    downstream.federate(upstream, reconnect_delay=3600)
+    [binding] = upstream.wait_for_bindings("a")
+    target = f"{quote(binding['destination'], safe='')}/{quote(binding['properties_key'], safe='')}"
+    response = upstream.api.delete(f"bindings/up/e/events/e/{target}")
+    assert response.status_code == 400
+    assert "belongs to a federation link" in response.text
+    upstream.publish("a")
+    assert downstream.receive(1) == ["a"]
+    downstream.channel.queue_unbind("inbox", "events", "a")
+    upstream.wait_for_bindings()
 
 
 def test_edit_of_the_exchange_keeps_the_backlog(cluster: Cluster, open_site: OpenSite) -> None:

@@ -188,7 +188,9 @@ def test_upstream_resource_is_restored(pair: Pair, nodes: Cluster, lost: str) ->
     queue = upstream.wait_for_queue()
     if lost == "binding":
         target = f"{quote(binding['destination'], safe='')}/{quote(binding['properties_key'], safe='')}"
-        upstream.api.delete(f"bindings/{upstream.vhost}/e/events/e/{target}").raise_for_status()
+        response = upstream.api.delete(f"bindings/{upstream.vhost}/e/events/e/{target}")
+        is_embedded = upstream.port == downstream.port
+        assert response.status_code == (400 if is_embedded else 204)
     elif lost == "queue binding":
         upstream.channel.queue_unbind(queue, binding["destination"], "")
     elif lost == "exchange":

@@ -352,6 +352,12 @@ class Unbind(TopologyOperation[BindingParameters, BindingResult]):
     def _build_plan(
         self, row: models.Cluster, cluster: Cluster, params: BindingParameters
     ) -> Plan[BindingParameters]:
+        if params.binding.is_federated:
+            text = _(
+                "The binding to %s belongs to a federation link, which would miss messages. "
+                "Remove the binding on the downstream, or delete that exchange if the link is gone."
+            )
+            raise PreconditionFailed(text % params.destination)
         values = {"source": params.source, "to": params.destination, "key": params.routing_key}
         lines = [
             _("Messages with routing key “%(key)s” will no longer be routed from %(source)s to %(to)s.")

@@ -19,8 +19,10 @@ from brokers.adapters.interfaces.topology import (
     Via,
 )
 from brokers.adapters.listing import Listing
-from brokers.models import Operation
+from brokers.features.topology.operations import BindingParameters, Unbind
+from brokers.models import Cluster, Operation
 from tests.console.fakes.cluster import FakeCluster, queue
+from tests.plans import refusal_of
 
 pytestmark = pytest.mark.slow
 
@@ -116,6 +118,21 @@ def test_an_exchange_is_declared_bound_unbound_and_deleted(operator: Client, sho
     assert ("/", "news") not in topology.all_exchanges
     kinds = list(Operation.objects.order_by("pk").values_list("kind", flat=True))
     assert kinds == ["declare-exchange", "bind", "unbind", "delete-exchange"]
+
+
+def test_the_binding_of_a_federation_link_cannot_be_removed(row: Cluster, shop: FakeCluster) -> None:
+    name = "federation: shop -> other A"
+    arguments = {"x-bound-from": [{"hops": 1}]}
+    shop.topology().all_bindings.append(Binding("/", "shop", ResourceKind.EXCHANGE, name, "a", arguments))
+    params = BindingParameters(
+        vhost="/",
+        source="shop",
+        destination_type="exchange",
+        destination=name,
+        routing_key="a",
+        arguments=arguments,
+    )
+    assert "belongs to a federation link" in refusal_of(Unbind().plan(row, shop, params))
 
 
 def test_predeclared_exchange_cannot_be_deleted(operator: Client, shop: FakeCluster) -> None:

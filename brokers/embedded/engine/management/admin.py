@@ -248,8 +248,14 @@ class DefinitionsApi(Api, ABC):
         await self._execute(command, command.binding.vhost, _check_encodable(method))
 
     async def do_unbind(self, command: api.Unbind) -> None:
-        method = _binding_method(command.binding, m.QueueUnbind, m.ExchangeUnbind)
-        await self._execute(command, command.binding.vhost, method)
+        binding = command.binding
+        if binding.is_federated:
+            raise bad_params(
+                f"the binding to {binding.destination!r} belongs to a federation link, which would miss "
+                "messages; remove the binding on the downstream, or delete that exchange if the link is gone"
+            )
+        method = _binding_method(binding, m.QueueUnbind, m.ExchangeUnbind)
+        await self._execute(command, binding.vhost, method)
 
 
 class AdminApi(ManagementApi, DefinitionsApi):

@@ -11,6 +11,7 @@ from enum import StrEnum
 from typing import Literal
 
 from brokers.embedded.engine.core.messages.table_values import Arguments, canonical_json
+from brokers.embedded.engine.core.routing.federation import BOUND_FROM
 
 DEFAULT_EXCHANGE = ""
 """The default exchange, to which every queue is bound by its name. It is implicit and never stored."""
@@ -92,6 +93,11 @@ class Binding:
     @property
     def target(self) -> Destination:
         return (self.kind, self.destination)
+
+    @property
+    def is_federated(self) -> bool:
+        """True if a downstream broker has propagated the binding. Its link cannot notice a deletion."""
+        return self.kind is ResourceKind.EXCHANGE and BOUND_FROM in self.arguments
 
 
 Definition = Exchange | Binding
