@@ -22,8 +22,9 @@ CAUSES: Final[Mapping[GapCause, str]] = {
         "reading stopped after too many messages that RabbitMQ cannot convert to AMQP 0-9-1"
     ),
     "unverified": gettext_noop(
-        "RabbitMQ did not deliver these offsets, and its stream protocol port must be reachable to check "
-        "whether they are compressed messages or only offset tracking entries"
+        "RabbitMQ did not deliver these offsets. At the stream's end, a replica may lag, and may lack more. "
+        "Otherwise, the stream protocol port must be reachable to check whether they are compressed messages or "
+        "only offset tracking entries"
     ),
 }
 MAX_RANGES_IN_TEXT: Final = 20

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final
 
 from brokers.adapters.amqp.client import AmqpClient
@@ -79,6 +79,8 @@ MAX_CHUNK_BYTES: Final = 8 << 20
 """The maximum message data that one backup read returns. A single large message may exceed it."""
 MAX_CHUNK_READ_S: Final = 2.0
 """The maximum duration of one backup read."""
+MAX_REPLICA_WAITS: Final = 30
+"""The number of times, a second each, that one backup waits for replicas or for the statistics of their leaders."""
 MAX_BLOCK_BYTES: Final = 1 << 20
 ANY_NODE: Final = "any"
 """A placeholder for a node name: any responsive node is used."""
@@ -129,6 +131,9 @@ class RabbitMQContent(Content):
         self._stream_names: dict[SourceKey, str] = {}
         self._ends: dict[SourceKey, int] = {}
         self._unconvertible: dict[SourceKey, int] = {}
+        self._lag: dict[SourceKey, Gap] = {}
+        """The offsets after ``_ends`` that a lagging replica may lack."""
+        self._replica_waits = 0
 
     @expect_rabbitmq_response()
     def definitions(self) -> tuple[str, Definitions]:
@@ -289,12 +294,41 @@ class RabbitMQContent(Content):
         except NotFound:  # The stream has been deleted.
             return Chunk(b"", done=True, at=MAX_POSITION, skip=0, gone=0)
         with stream:
+            if queue not in self._ends and (lag := self._find_lag(queue, stream)):
+                if self._replica_waits < MAX_REPLICA_WAITS:
+                    self._replica_waits += 1
+                    clock.sleep(1)
+                    return Chunk(b"", done=False, at=first, skip=0, gone=0)
+                self._lag[queue] = lag
             end = self._ends.setdefault(queue, stream.end)
             stream.require_end_offset(end)
             stream.unconvertible = self._unconvertible.get(queue, 0)
             chunk = _read_chunk(stream, first, end)
             self._unconvertible[queue] = stream.unconvertible
-            return chunk
+        if chunk.done and (lag := self._lag.get(queue)):
+            return replace(chunk, at=lag.end, gaps=[*chunk.gaps, lag])
+        return chunk
+
+    @cached_property
+    def _first_read_at(self) -> tuple[float, float]:
+        """The Unix time and the monotonic time of the first read, which follows the backup's cut."""
+        return clock.time(), clock.monotonic()
+
+    def _find_lag(self, queue: SourceKey, stream: Stream) -> Gap | None:
+        """Return the offsets that the replica may lack, or None if it has every message from before the cut."""
+        unix_time, monotonic_time = self._first_read_at
+        row = self._api.find_queue(
+            responses.QueueMembers, queue[0], self._stream_names[queue], **WITHOUT_STATS
+        )
+        if len(row.members or ()) == 1:
+            return None
+        if stream.offsets_at([int(unix_time) + 1])[0] < stream.end:
+            return None  # The replica has a later message.
+        is_count_recent = clock.monotonic() - monotonic_time >= MAX_STATISTICS_AGE_S
+        missing = stream.compare_with_leader()
+        if is_count_recent and not missing:
+            return None
+        return Gap(stream.end, stream.end + max(1, missing), "unverified")
 
     def time_index(self, queue: SourceKey, cut: int) -> TimeIndex:
         seconds = {cut, cut - MAX_STATISTICS_AGE_S}

@@ -191,6 +191,19 @@ class Stream:
                 % f"{self.end:,}"
             )
 
+    def compare_with_leader(self) -> int:
+        """Return how many more offsets the stream's leader had some seconds ago than this replica has.
+
+        RabbitMQ reports only the leader's length. A negative result is therefore no sign of a complete replica: the
+        leader may be unreachable, or may have removed more old messages than the replica lacks.
+        """
+        reported_count = self._client.count(self._name)[0]
+        if self._index is not None:
+            return reported_count - self._index.count_offsets()
+        difference = reported_count - (self.end - self.first)
+        # Each segment but the first starts with a tracking entry, which AMQP 0-9-1 does not deliver.
+        return 0 if self.first and difference == 1 else difference
+
     def read(self, first: int, end: int) -> Generator[StreamMessage | Gap]:
         """Yield the messages and the unreadable ranges at the offsets ``first`` to ``end`` - 1, in order.
 

@@ -114,6 +114,8 @@ class StreamIndex:
         self._socket = sock
         self._stream = stream
         self._deadline = 0.0
+        self._with_tracking = False
+        """True if the current subscription also delivers tracking entries."""
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._call(_Command.PEER_PROPERTIES, struct.pack(">i", 1) + _string("product") + _string("mqconsole"))
         self._call(_Command.SASL_HANDSHAKE, b"")
@@ -156,13 +158,28 @@ class StreamIndex:
             first = ranges[-1].end
             chunks = min(2 * chunks, MAX_CHUNKS_PER_REQUEST)
 
-    def ranges(self, start: OffsetSpec, chunks: int = 1, *, must_exist: bool = False) -> list[MessageRange]:
+    def count_offsets(self) -> int:
+        """Return the number of offsets from ``first`` to ``end``, and of the tracking entries around them."""
+        oldest = self.ranges("first", with_tracking=True)
+        end = self.end
+        while newest := self.ranges(end, MAX_CHUNKS_PER_REQUEST, with_tracking=True):
+            if newest[-1].end <= end or self.ranges(self.end):
+                break  # Messages have arrived since the stream was opened.
+            end = newest[-1].end
+        return end - (oldest[0].first if oldest else self.first)
+
+    def ranges(
+        self, start: OffsetSpec, chunks: int = 1, *, must_exist: bool = False, with_tracking: bool = False
+    ) -> list[MessageRange]:
         """Return the ranges of messages in up to ``chunks`` chunks, from the one that contains ``start``.
 
         Only chunks that are already committed are returned, but with ``must_exist`` the first one is awaited.
         """
         arguments = _string(self._stream) + _offset(start) + struct.pack(">H", chunks)
-        ranges = self._call(_Command.SUBSCRIBE, _SUBSCRIPTION + arguments + _EMPTY_MAP)
+        self._with_tracking = with_tracking
+        all_chunks = struct.pack(">i", 1) + _string("chunk_selector") + _string("all")
+        properties = all_chunks if with_tracking else _EMPTY_MAP
+        ranges = self._call(_Command.SUBSCRIBE, _SUBSCRIPTION + arguments + properties)
         while must_exist and not ranges:
             ranges = self._delivered(*self._receive())
         # RabbitMQ sends the available chunks before it handles the next command, so its response marks their end.
@@ -180,8 +197,10 @@ class StreamIndex:
         return ranges
 
     def _delivered(self, command: int, payload: memoryview) -> list[MessageRange]:
+        if command != _Command.DELIVER:
+            return []
         try:
-            return parse_chunk(payload[len(_SUBSCRIPTION) :]) if command == _Command.DELIVER else []
+            return parse_chunk(payload[len(_SUBSCRIPTION) :], with_tracking=self._with_tracking)
         except (struct.error, IndexError):
             self._fail("a malformed chunk")
 
@@ -217,12 +236,12 @@ class StreamIndex:
         raise ClusterUnavailable(_("the stream protocol connection failed: %s") % reason)
 
 
-def parse_chunk(chunk: memoryview) -> list[MessageRange]:
+def parse_chunk(chunk: memoryview, *, with_tracking: bool = False) -> list[MessageRange]:
     """Return the ranges of messages in a chunk. Raises ``struct.error`` or ``IndexError`` if it is truncated."""
     chunk_type, entries, offset = _CHUNK_HEADER.unpack_from(chunk)
     ranges: list[MessageRange] = []
     cursor = _CHUNK_HEADER.size
-    for _entry in range(entries if chunk_type == _USER_CHUNK else 0):
+    for _entry in range(entries if chunk_type == _USER_CHUNK or with_tracking else 0):
         if chunk[cursor] & _IS_SUB_BATCH:
             flags, messages, size = _SUB_BATCH_HEADER.unpack_from(chunk, cursor)
             cursor += _SUB_BATCH_HEADER.size + size
