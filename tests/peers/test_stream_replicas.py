@@ -57,7 +57,7 @@ def stalled_replication(rabbit: RabbitCluster) -> Iterator[None]:
         rabbit.evaluate(f"[sys:resume(Pid) || {senders}].", 1)
 
 
-@pytest.mark.parametrize("size", [1, pytest.param(1000, marks=pytest.mark.slow, id="retention")])
+@pytest.mark.parametrize("size", [1, 1000], ids=["without retention", "with retention"])
 def test_a_lagging_replica_makes_a_backup_partial(
     rabbit: RabbitCluster, shop: Broker, leader: Broker, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
