@@ -149,7 +149,7 @@ def connect(shovel: Shovel, written_at: dict[int, float], answers: int = 99) -> 
 
     async def request(method: Any, _reply_type: object) -> Mock:
         if isinstance(method, m.BasicConsume):
-            start = method.arguments[OFFSET_ARGUMENT]
+            start: Any = method.arguments[OFFSET_ARGUMENT]
             source.starts.append(start)
             if isinstance(start, Timestamp):
                 offsets = [offset for offset, second in written_at.items() if second >= start]
