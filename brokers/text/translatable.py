@@ -117,6 +117,14 @@ def join_texts(separator: str, texts: Iterable[str]) -> str:
     return _from_source(parts)
 
 
+def starts_with_message(text: str, message: str) -> bool:
+    """Return whether the first part of ``text`` has the message ID ``message``, whatever its arguments."""
+    source = _source_of(text)
+    while isinstance(source, list) and source:
+        source = source[0]
+    return isinstance(source, dict) and source["text"] == message
+
+
 def serialize(text: str) -> str:
     """Return the stored form of ``text``: English, ``SOURCE_SEPARATOR``, and the source as JSON."""
     if isinstance(text, Text):

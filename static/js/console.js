@@ -198,13 +198,21 @@
   const dialog = document.getElementById("dialog");
   const DIALOG_FRAGMENT = "#open="; // The URL fragment holds the dialog's path, so that links can be shared.
 
-  document.addEventListener("htmx:afterSwap", (event) => {
-    if (event.detail.target !== dialog) return;
-    if (!dialog.open) dialog.showModal();
-    const { requestConfig, pathInfo } = event.detail;
-    if (requestConfig.verb === "get") history.replaceState(history.state, "", DIALOG_FRAGMENT + encodeURIComponent(pathInfo.finalRequestPath));
+  // Only this script can write the history entry's state, so it distinguishes a reload from a link that someone sent.
+  let isOpeningFromLink = false;
+
+  document.addEventListener("htmx:afterSwap", ({ detail: { target, requestConfig, pathInfo } }) => {
+    if (!target.matches("[data-form-container]")) return;
+    if (target === dialog && requestConfig.verb === "get") {
+      const path = pathInfo.finalRequestPath;
+      const hasForeignValues = isOpeningFromLink && path.includes("?");
+      isOpeningFromLink = false;
+      if (hasForeignValues) dialog.prepend(Object.assign(document.createElement("p"), { className: "notice warn", textContent: strings.fromLink }));
+      history.replaceState({ ...history.state, ownDialog: hasForeignValues ? null : path }, "", DIALOG_FRAGMENT + encodeURIComponent(path));
+    }
+    if (target === dialog && !dialog.open) dialog.showModal();
     // Focus the first invalid field, if there is one.
-    (dialog.querySelector(".field:has(.problem) :is(input, select, textarea)") ?? dialog.querySelector("[autofocus]"))?.focus();
+    (target.querySelector(".field:has(.problem) :is(input, select, textarea)") ?? target.querySelector("[autofocus]"))?.focus();
   });
 
   // Browsers scroll a dialog to its first control, which may be far below the text that explains it. Start at the top
@@ -248,6 +256,7 @@
   // Anyone can write such a link. With "..", it could reach the management API or another application on this host.
   const clustersPath = `${root.dataset.home}clusters/`;
   if (dialogPath.startsWith(clustersPath) && new URL(dialogPath, location).pathname.startsWith(clustersPath)) {
+    isOpeningFromLink = history.state?.ownDialog !== dialogPath;
     htmx.ajax("GET", dialogPath, { target: dialog, swap: "innerHTML" });
   }
 
@@ -266,6 +275,15 @@
   });
   document.addEventListener("htmx:afterSwap", updateAllConfirmButtons);
   updateAllConfirmButtons();
+
+  // A plan that needs a typed confirmation also needs a reason. A live preview replaces only the plan.
+  document.addEventListener("htmx:afterSwap", () => {
+    for (const reason of document.querySelectorAll(".operation-form [name=reason]")) {
+      reason.required = reason.form.querySelector("[data-confirm-text]") !== null;
+      reason.form.querySelector("[data-if-required]").hidden = !reason.required;
+      reason.form.querySelector("[data-if-optional]").hidden = reason.required;
+    }
+  });
 
   // Keep a slider and its date-time field in sync. The server renders both in the user's time zone. Parsing them as
   // UTC is safe because only their difference is used.

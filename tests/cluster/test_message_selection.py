@@ -228,6 +228,10 @@ def test_plain_selections_work_during_an_upgrade(
     )
     params = {"vhost": "/", "name": trial.kind, "outcomes": ["ready"]}
     assert "upgraded: outcomes" in refusal_of(OPERATION_TYPES[action].plan(trial.row, trial.adapter, params))
+    if history:
+        export = {"vhost": "/", "name": trial.kind, "history": True}
+        plan = OPERATION_TYPES["export"].plan(trial.row, trial.adapter, export)
+        assert "until all nodes are upgraded" in refusal_of(plan)
 
 
 @pytest.mark.parametrize("action", ["release-delayed", "discard-delayed"])

@@ -28,12 +28,13 @@ from brokers.adapters.interfaces.browser import (
 from brokers.adapters.interfaces.dead_letters import END_POSITION, WHOLE_MESSAGE_BYTES
 from brokers.adapters.republishing import INSPECTION_TIMEOUT_S, MIN_INSPECTED_MESSAGES, MessageSummary
 from brokers.domain.content import SourceKey
-from brokers.domain.errors import UpgradeRequired
+from brokers.domain.errors import RequestRejected, UpgradeRequired
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.candidate_filter import CandidateFilter
 from brokers.embedded.engine.control.message_outcomes import former_name
 from brokers.embedded.engine.control.message_rows import Message
 from brokers.system import clock
+from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
 
 SelectionCommand = TypeVar("SelectionCommand", bound=api.Selection[Any])
@@ -87,7 +88,11 @@ class EmbeddedBrowser(ControlCalls, MessageBrowser):
                 api.ScanMessages(rest, newest_first, count, True, max_bytes, is_export, **queue_params(queue))
             )
         if selection.history:
-            check_selection(rest, set() if is_export else RANGE_CRITERIA | {"search"}, _UPGRADE_REQUIRED)
+            if is_export:
+                raise RequestRejected(
+                    _("Whole messages cannot be read from a history until all nodes are upgraded.")
+                )
+            check_selection(rest, RANGE_CRITERIA | {"search"}, _UPGRADE_REQUIRED)
             return self._read_history(queue, self.bound(queue, rest), count, max_bytes, newest_first)
         command = api.Browse(count, max_bytes, wire_headers=is_export, **queue_params(queue))
         page = self._call(select(command, self.bound(queue, selection), resume_at or 0))

@@ -187,7 +187,8 @@ def _assess_scenario(facts: Facts, scenario: Scenario, groups: Counter[_Group]) 
     findings = list(_cluster_findings(facts, scenario, groups, worst, best))
     if worst.method not in ("failover", "restart"):
         findings += _copy_findings(facts, failures, worst)
-    findings += _evidence_findings(facts, scenario, worst.method, evidence)
+    test_findings = list(_evidence_findings(facts, scenario, worst.method, evidence))
+    findings += test_findings
     if not console.spares_key():
         text = _("Store a copy of the backup key on another site, and set MQ_BACKUP_KEY_LOCATION=other-site.")
         if not facts.has_backup_key:
@@ -198,7 +199,9 @@ def _assess_scenario(facts: Facts, scenario: Scenario, groups: Counter[_Group]) 
     if console.console_loss_s() is None:
         text = facts.database_exclusion or _("Back up the console's database to another site.")
         findings.append(Finding(text, "backups", "console-data"))
-    verdict: Verdict = "needs-attention" if findings else "protected"
+    # Where no message can be lost, a missing test is only advice. A failed test is handled below.
+    needs_attention = findings != test_findings if worst.loss_s == 0 else bool(findings)
+    verdict: Verdict = "needs-attention" if needs_attention else "protected"
     if best.loss_s == math.inf or (evidence and not evidence.has_passed):
         verdict = "at-risk"
     elif worst.loss_s == math.inf:
@@ -227,7 +230,8 @@ def _cluster_findings(
     facts: Facts, scenario: Scenario, groups: Counter[_Group], worst: _Outcome, best: _Outcome
 ) -> Iterator[Finding]:
     if transient := sum(
-        queue.in_memory and not (queue.exclusive or queue.mqtt_role) for queue in facts.queues
+        queue.in_memory and not (queue.exclusive or queue.mqtt_role or queue.is_helper)
+        for queue in facts.queues
     ):
         text = _("Transient queues lose all their messages: %s.") % plurals.queues(transient)
         yield Finding(text, "queues", "advisory")

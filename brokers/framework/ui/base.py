@@ -106,8 +106,17 @@ class ClusterView(StepUpMixin, View):
     def dialog(
         self, template: str, context: Mapping[str, Any], status: int = 200, *, page: str = "dialog.html"
     ) -> HttpResponse:
-        """Render ``template`` for #dialog, or as a full page whose heading is ``title``."""
-        full_context = {"cluster": self.cluster, "dialog": template, **context}
+        """Render ``template`` for #dialog, or as a full page whose heading is ``title``.
+
+        The form of a full page is also submitted with htmx. The response then replaces it in #dialog-page.
+        """
+        full_context = {
+            "cluster": self.cluster,
+            "dialog": template,
+            "is_modal": self.in_dialog and self.request.headers.get("HX-Target") != "dialog-page",
+            "has_foreign_values": bool(self.request.GET) and not _is_own_link(self.request),
+            **context,
+        }
         return render(self.request, template if self.in_dialog else page, full_context, status=status)
 
     def back_url(self) -> str:
@@ -133,9 +142,31 @@ def _is_external_link(request: HttpRequest) -> bool:
     if site := request.headers.get("Sec-Fetch-Site"):
         return site not in ("same-origin", "none")
     # Over plain HTTP, browsers omit that header, and another site can suppress the referrer of a navigation.
+    return "Upgrade-Insecure-Requests" in request.headers and not _has_own_referrer(request)
+
+
+def _has_own_referrer(request: HttpRequest) -> bool:
     hosts = request.get_host(), *(urlsplit(origin).netloc for origin in settings.CSRF_TRUSTED_ORIGINS)
-    referrer_host = request.headers.get("Referer", "").partition("://")[2].partition("/")[0]
-    return "Upgrade-Insecure-Requests" in request.headers and referrer_host not in hosts
+    return request.headers.get("Referer", "").partition("://")[2].partition("/")[0] in hosts
+
+
+def _is_own_link(request: HttpRequest) -> bool:
+    """Return whether the user followed a link on another page of a cluster, which the console has written.
+
+    The same origin is not enough. The sign-in page, the password prompt and the view's own "Open this link?" all
+    lead on to a URL that anyone can have written.
+    """
+    site = request.headers.get("Sec-Fetch-Site")
+    is_same_origin = site == "same-origin" if site else _has_own_referrer(request)
+    if not is_same_origin:
+        return False
+    path = request.headers.get("Referer", "").partition("://")[2].partition("/")[2].partition("?")[0]
+    try:
+        referrer = resolve(without_prefix(unquote(f"/{path}")))
+    except Resolver404:
+        return False
+    is_cluster_page = issubclass(getattr(referrer.func, "view_class", View), ClusterView)
+    return is_cluster_page and referrer.view_name != getattr(request.resolver_match, "view_name", None)
 
 
 class FormView(ClusterView):

@@ -42,7 +42,7 @@ def answer(scenario: str, **changes: Any) -> Answer:
 def test_a_drill_proves_only_the_loss_of_a_process() -> None:
     assert [(item.verdict, item.keeps_serving, item.loss_s, item.recovery_s) for item in assess(SAFE)] == [
         ("protected", True, 0, 2),
-        *[("needs-attention", True, 0, None)] * 3,
+        *[("protected", True, 0, None)] * 3,
         ("protected", False, 0.6, 2),
         ("protected", True, 0.6, 2),
     ]
@@ -76,11 +76,11 @@ def test_a_copy_counts_only_where_it_survives(place: Place, survived: list[str])
         ("site", {"copies": [], "queues": []}, "at-risk", None),
         ("site", {"copies": [Copy("standby", OFFSITE, 1)], "key_copy": Place()}, "needs-attention", 1),
         ("purge", {"copies": [Copy("standby", OFFSITE, 1)]}, "at-risk", None),
-        ("purge", {"copies": [HISTORY]}, "needs-attention", 0),
+        ("purge", {"copies": [HISTORY]}, "protected", 0),
         ("purge", {"copies": [replace(HISTORY, problem="The disk is full.")]}, "unknown", None),
         ("purge", {"copies": [replace(HISTORY, queues=frozenset())]}, "at-risk", None),
         ("purge", {"copies": [replace(HISTORY, queues=frozenset()), BACKUP]}, "needs-attention", 600),
-        ("purge", {"copies": [], "queues": [replace(ORDERS, type="stream")]}, "needs-attention", 0),
+        ("purge", {"copies": [], "queues": [replace(ORDERS, type="stream")]}, "protected", 0),
         ("site", {"copies": [HISTORY]}, "at-risk", None),
         ("site", {"database_backup": None}, "needs-attention", 0.6),
         ("site", {"evidence": {"backup": PASSED}}, "needs-attention", 0.6),
@@ -90,6 +90,8 @@ def test_a_copy_counts_only_where_it_survives(place: Place, survived: list[str])
         ("machine", {"nodes": {name: Place(name) for name in "abc"}, "copies": []}, "unknown", None),
         ("zone", {"nodes": SPREAD | {"a": replace(LOCAL, zone="")}, "copies": []}, "unknown", None),
         ("process", {"queues": [Queue("/", "cache", "classic")]}, "needs-attention", 0),
+        ("process", {"queues": [Queue("/", "celeryev.1", "classic")], "evidence": {}}, "protected", 0),
+        ("process", {"offline_nodes": frozenset("c"), "evidence": {}}, "needs-attention", 0),
         ("process", {"error": "unreachable"}, "unknown", None),
         ("process", {"is_active": False}, "unknown", None),
     ],

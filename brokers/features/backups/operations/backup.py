@@ -211,11 +211,8 @@ class BackUp(BackgroundOperation[BackUpParameters, BackUpResult, BackupCursor]):
                     delayed,
                 )
             )
-        warnings = list(
-            _exclusion_warnings(
-                [queue for queue in queues if queue.key in excluded], uses_history=uses_history
-            )
-        )
+        unsaved = [queue for queue in queues if queue.key in excluded and not _is_empty_helper(queue)]
+        warnings = list(_exclusion_warnings(unsaved, uses_history=uses_history))
         if leaderless := [key for key, source in included.items() if source.leader is None]:
             text = gettext("The backup will be partial unless these queues elect a leader in time: %s.")
             warnings.append(text % _format_queues(leaderless))
@@ -385,6 +382,11 @@ def backs_up_history(cluster: Cluster) -> bool:
     RabbitMQ does not report which messages were settled, and only RabbitMQ can verify its definitions.
     """
     return bool(unsupported_reason(cluster, "archive"))
+
+
+def _is_empty_helper(queue: Queue) -> bool:
+    """Return whether a framework declares the queue again when it needs it, and it is known to be empty."""
+    return queue.is_helper and not queue.message_count.may_be_positive
 
 
 def _exclusion_warnings(excluded: Sequence[Queue], *, uses_history: bool) -> Iterator[str]:

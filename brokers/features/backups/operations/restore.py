@@ -644,7 +644,9 @@ def _history_warnings(queues: Sequence[SavedQueue], params: RestoreParameters) -
 
 
 def _missing_queue_warnings(manifest: Manifest) -> Iterator[str]:
-    if left_out := [row for row in manifest.left_out if not row.unavailable]:
+    # A framework's empty queues for control and events are declared again when it needs them.
+    relevant = [row for row in manifest.left_out if row.messages or not Queue(row.vhost, row.name).is_helper]
+    if left_out := [row for row in relevant if not row.unavailable]:
         yield format_plural(
             "The messages of %(count)s queue are not in this backup: %(first)s.",
             "The messages of %(count)s queues are not in this backup: %(first)s and others.",

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
-from typing import Any, Final
+from typing import Any
 
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import render
 from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy
 
+from brokers.domain.errors import ClusterError
+from brokers.features.backups.deleted_queues import list_deletions
 from brokers.features.backups.operations.restore_queue import RestoreQueue
-from brokers.framework.live.watcher import get_state
 from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.base import ClusterView
 from brokers.framework.ui.form_values import format_timestamp, parse_timestamp
@@ -22,30 +23,25 @@ from brokers.framework.ui.operation_forms import (
 )
 from brokers.models import DeletedQueue
 
-MAX_DELETIONS_LISTED: Final = 200
-
 
 class DeletedQueuesView(ClusterView):
-    """List the latest deletion of each queue that the archive can restore."""
+    """List the latest deletion of each queue, with its newest backup or archive point."""
 
     permission_required = VIEW
     required_capability = "archive"
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:
         search = request.GET.get("search", "").strip()
-        deletions = list(self.cluster.deleted_queues().filter(name__icontains=search)[:MAX_DELETIONS_LISTED])
-        latest: dict[tuple[str, str], DeletedQueue] = {}
-        for deletion in deletions:
-            latest.setdefault((deletion.vhost, deletion.name), deletion)
-        existing = get_state(self.cluster).queues
-        context = {
+        context: dict[str, Any] = {
             "cluster": self.cluster,
             "active_section": "queues",
             "search": search,
-            "rows": [(deletion, key in existing) for key, deletion in latest.items()],
-            "has_more": len(deletions) == MAX_DELETIONS_LISTED,
             "is_archiving": self.cluster.archives.filter(enabled=True).exists(),
         }
+        try:
+            context["deletions"] = list_deletions(self.cluster, search)
+        except ClusterError as error:
+            context["error_message"] = str(error)
         return render(request, "backups/deleted_queues.html", context)
 
 

@@ -181,6 +181,8 @@ class RestoreForm(OperationForm):
 
     def to_params(self) -> dict[str, Any]:
         selected_queues = [list(self.rows[number].key) for number in self.cleaned_data["queues"]]
+        if self.cleaned_data["scope"] == "some" and not selected_queues:
+            raise ValueError(_("Choose at least one queue."))
         return {
             "queues": {"all": None, "none": []}.get(self.cleaned_data["scope"], selected_queues),
             "prefix": self.cleaned_data["name_prefix"],
@@ -206,18 +208,20 @@ class RestoreView(BackupOperationView):
     """The parsed form, cached for the request."""
 
     def get_form(self, data: QueryDict) -> RestoreForm:
-        """Return the form. Only missing queues are preselected, because existing ones would get duplicates."""
+        """Return the form. Only missing queues are preselected, because existing ones would get duplicates.
+
+        If all are missing, none is preselected: a new cluster also needs the definitions that no queue uses.
+        """
         if self.restore_form is None:
             existing_queues = get_state(self.cluster).queues.copy()
             rows = list(self.backup.queues.filter(delayed=False).defer("runs", "parts"))
             missing = [row.number for row in rows if row.key not in existing_queues]
             # Existing queues also lack their stranded messages, and the active site has the newer definitions.
             is_stranded = Backup.STRANDED_MARKER in self.backup.name
-            is_partial = not is_stranded and 0 < len(missing) < len(rows)
             initial = {
                 "definitions": not is_stranded,
-                "scope": "some" if is_partial else "all",
-                "queues": missing if is_partial else [],
+                "scope": "all" if is_stranded else "some",
+                "queues": missing[:MAX_QUEUES_SHOWN] if not is_stranded and len(missing) < len(rows) else [],
             }
             self.restore_form = RestoreForm(self.backup, data if "scope" in data else None, initial=initial)
         return self.restore_form
@@ -227,8 +231,10 @@ class RestoreView(BackupOperationView):
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:
         restore_form = self.get_form(form)
-        queues = list(restore_form.rows.values())[:MAX_QUEUES_SHOWN]
         selected_numbers = {str(number) for number in restore_form["queues"].value() or ()}
+        # The selected queues are first, because the form submits only those that it shows.
+        rows = sorted(restore_form.rows.values(), key=lambda row: str(row.number) not in selected_numbers)
+        queues = rows[:MAX_QUEUES_SHOWN]
         return {
             "form": restore_form,
             "selected_queues": selected_numbers,

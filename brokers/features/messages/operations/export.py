@@ -117,6 +117,13 @@ class Export(
         queue = cluster.queue(params.vhost, params.name)
         dead_letters = cluster.dead_letters()
         resolved, _origin_queues, filters = resolve_selection(row, cluster, params)
+        if params.history:
+            # Until all nodes are upgraded, a history can be counted, but its whole messages cannot be read.
+            browser = cluster.unmasked().browser()
+            try:
+                browser.scan(queue.key, resolved.selection, count=1, max_bytes=WHOLE_MESSAGE_BYTES)
+            except RequestRejected as error:
+                raise PreconditionFailed(str(error)) from error
         unreadable = 0
         required_bytes = queue.byte_count.value
         if required_bytes is None or params.history or resolved.count != queue.messages:

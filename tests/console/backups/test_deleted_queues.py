@@ -1,0 +1,151 @@
+"""The list of deleted queues, and the restore of one of them from a backup."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from html import unescape
+from typing import Any
+
+import pytest
+from django.contrib.auth.models import Group, Permission
+from django.test import Client
+from django.utils import timezone
+
+from brokers.adapters.interfaces.clients import ClientAction
+from brokers.domain.errors import ClusterUnavailable
+from brokers.features.backups import schedule
+from brokers.features.backups.deleted_queues import MAX_UNRESTORABLE_LISTED, Deletion
+from brokers.features.backups.views import pages
+from brokers.models import Archive, Backup, Cluster, Operation, RoleLimit
+from brokers.text.translatable import gettext
+from monitoring.timeseries.collector.events import record_events
+from tests.console.fakes.cluster import FakeCluster, queue
+from tests.console.fakes.content import run_to_success
+
+URL = "/clusters/local/queues/deleted/"
+
+
+def listed(client: Client) -> dict[str, Deletion]:
+    return {row.name: row for row in client.get(URL).context["deletions"].rows}
+
+
+def record_deletion(row: Cluster, name: str) -> None:
+    params = {"queues": [["/", name]]}
+    row.operations.create(kind="delete-queue", params=params, state="done", finished=timezone.now())
+
+
+def record_client_action(row: Cluster, name: str, act: Any = "deleted") -> None:
+    record_events(row, (), [ClientAction(timezone.now().timestamp(), act, "/", name, "app", "10.0.0.1:5")])
+
+
+def test_a_missing_queue_is_restored_from_its_newest_backup(
+    row: Cluster, backup: Backup, fake: FakeCluster, operator: Client
+) -> None:
+    newest = Backup.objects.get(operation=run_to_success(schedule.start(row, dispatch=False)))
+    assert not listed(operator)
+    del fake.queues["/", "orders"]
+    number = newest.queues.get(name="orders").number
+    assert f"{newest.name}/restore/?scope=some&queues={number}&" in unescape(operator.get(URL).text)
+    assert listed(operator)["orders"].deleted is None
+    Backup.objects.filter(pk=newest.pk).update(damage="A file is missing.")
+    assert f"{backup.name}/restore/" in operator.get(URL).text
+
+
+def test_a_queue_that_exists_again_is_restored_from_before_its_deletion(
+    row: Cluster, backup: Backup, operator: Client
+) -> None:
+    record_deletion(row, "orders")
+    run_to_success(schedule.start(row, dispatch=False))
+    deletion = listed(operator)["orders"]
+    assert deletion.exists_again
+    assert deletion.point is not None
+    assert deletion.point.backup == backup.name
+
+
+@pytest.mark.parametrize(("minutes", "uses_backup"), [(-1, True), (1, False)])
+def test_the_newer_of_backup_and_archive_is_offered(
+    row: Cluster, backup: Backup, fake: FakeCluster, operator: Client, minutes: int, uses_backup: bool
+) -> None:
+    del fake.queues["/", "orders"]
+    at = timezone.now() + timedelta(minutes=minutes)
+    archive = Archive.objects.create(cluster=row, name="archive", enabled=False)
+    archive.deletions.create(group=7, vhost="/", name="orders", deleted=at, last_archived=at.timestamp())
+    html = operator.get(URL).text
+    assert (f"{backup.name}/restore/" in html) == uses_backup
+    assert ("/orders/restore/" in html) != uses_backup
+
+
+def test_deletions_without_a_backup_are_listed(row: Cluster, operator: Client) -> None:
+    record_deletion(row, "by-console")
+    record_client_action(row, "by-client")
+    record_client_action(row, "only-purged", "purged")
+    record_client_action(row, "celeryev.1")
+    quote = gettext("This began {time} after {change}").format(time="1 s", change=row.events.all()[0].text)
+    row.events.create(severity="warning", vhost="/", queue="only-refused", text=quote)
+    assert list(listed(operator)) == ["by-client", "by-console"]
+    assert "No usable backup" in operator.get(URL).text
+
+
+def test_temporary_queues_do_not_hide_a_restorable_queue(
+    row: Cluster, backup: Backup, fake: FakeCluster, operator: Client
+) -> None:
+    del fake.queues["/", "orders"]
+    for number in range(MAX_UNRESTORABLE_LISTED + 1):
+        record_deletion(row, f"reply-{number}")
+    assert list(listed(operator))[MAX_UNRESTORABLE_LISTED:] == ["orders"]
+
+
+def test_an_unreachable_cluster_has_no_missing_queues(
+    backup: Backup, fake: FakeCluster, operator: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail() -> None:
+        raise ClusterUnavailable("no node answers")
+
+    monkeypatch.setattr(fake, "snapshot", fail)
+    html = operator.get(URL).text
+    assert "node answers" in html
+    assert "No deleted queues" not in html
+    assert "/restore/" not in html
+
+
+def test_roles_limit_the_list(row: Cluster, backup: Backup, fake: FakeCluster, viewer: Client) -> None:
+    del fake.queues["/", "orders"]
+    record_deletion(row, "by-console")
+    record_client_action(row, "by-client")
+    assert "/restore/" not in viewer.get(URL).text
+    role = Group.objects.get(name="viewer")
+    role.permissions.remove(*Permission.objects.filter(codename__in=("view_operation", "view_event")))
+    assert list(listed(viewer)) == ["orders"]
+    RoleLimit.objects.create(role=role, queues="team-a.*")
+    assert viewer.get(URL).status_code == 403
+
+
+@pytest.mark.parametrize("is_cluster_empty", [False, True])
+def test_a_restore_never_preselects_all_queues(
+    backup: Backup, fake: FakeCluster, operator: Client, is_cluster_empty: bool
+) -> None:
+    if is_cluster_empty:
+        fake.queues.clear()
+    url = f"/clusters/local/backups/of/{backup.name}/restore/"
+    response = operator.get(url)
+    assert 'name="scope" value="some" checked' in response.text
+    assert not response.context["selected_queues"]
+    assert "Choose at least one queue." in operator.post(url, {"scope": "some", "definitions": "on"}).text
+    assert not Operation.objects.filter(kind="restore").exists()
+
+
+def test_the_selected_queue_is_shown_in_a_long_list(
+    backup: Backup, operator: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pages, "MAX_QUEUES_SHOWN", 1)
+    number = max(backup.queues.values_list("number", flat=True))
+    url = f"/clusters/local/backups/of/{backup.name}/restore/?scope=some&queues={number}"
+    assert f'name="queues" value="{number}" checked' in operator.get(url).text
+
+
+@pytest.mark.parametrize(("messages", "has_warning"), [(0, False), (1, True), (None, True)])
+def test_a_backup_does_not_warn_of_empty_helper_queues(
+    row: Cluster, backup: Backup, fake: FakeCluster, operator: Client, messages: int | None, has_warning: bool
+) -> None:
+    fake.put(queue("celeryev.1", type="classic", group=None, replicas=(), messages=messages))
+    assert ("will not be saved" in operator.get("/clusters/local/backups/new/").text) == has_warning
