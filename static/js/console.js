@@ -202,7 +202,7 @@
   let isOpeningFromLink = false;
 
   document.addEventListener("htmx:afterSwap", ({ detail: { target, requestConfig, pathInfo } }) => {
-    if (!target.matches("[data-form-container]")) return;
+    if (!target?.matches("[data-form-container]")) return;
     if (target === dialog && requestConfig.verb === "get") {
       const path = pathInfo.finalRequestPath;
       const hasForeignValues = isOpeningFromLink && path.includes("?");
