@@ -176,11 +176,12 @@ if _password := env.DATABASE_PASSWORD:
 if _database["ENGINE"] == "django.db.backends.sqlite3":
     # Several processes write (web, services, commands). WAL keeps readers from blocking, and writers wait for the
     # lock. Transactions take the write lock at BEGIN, because upgrading to it later fails without waiting.
-    # Each thread has a connection, whose page cache every other connection's write invalidates. So it is only
-    # 256 KiB instead of 2 MB.
+    # Each thread has a connection, so its caches are small. Any other connection's write invalidates the pages,
+    # and a bulk query is a new statement of up to 100 KB for each number of rows.
     _database["OPTIONS"] = {
         "transaction_mode": "IMMEDIATE",
         "timeout": 20,
+        "cached_statements": 16,
         "init_command": (
             "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA busy_timeout=20000; "
             "PRAGMA cache_size=-256;"
