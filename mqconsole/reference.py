@@ -448,10 +448,10 @@ def _metric_section(
     for prefix, families in groups:
         for family, metrics in families.items():
             for metric in metrics:
-                name = f"`{prefix}{metric.name}`"
-                status = _status(f"metric {prefix}{metric.name} {metric.type}")
+                name = metric.format_name(prefix)
+                status = _status(f"metric {name} {metric.type}")
                 rows.setdefault(
-                    name, (name, metric.type, status, f"`{family}`" if family else "", metric.help)
+                    name, (f"`{name}`", metric.type, status, f"`{family}`" if family else "", metric.help)
                 )
     yield from (
         f"### {title}",

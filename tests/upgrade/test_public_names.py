@@ -10,6 +10,8 @@ import pytest
 from django.db import connection
 
 from brokers.embedded.engine import RELEASE
+from brokers.embedded.engine.control.rows import Queue
+from brokers.embedded.engine.control.statistics import list_statistics
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.system.environment import VARIABLES
 from mqconsole import reference, stability
@@ -42,6 +44,14 @@ def test_no_published_name_is_removed() -> None:
     assert not missing, (
         f"restore {missing}, or deprecate them first (see docs/reference/stability.md and DEPRECATED)"
     )
+
+
+def test_the_reference_lists_each_queue_statistic_by_its_exported_name() -> None:
+    declared = {
+        metric.name for statistic in list_statistics(Queue).values() for metric in statistic.prometheus
+    }
+    listed = re.findall(r"^\| `(\w+)`", "\n".join(reference.generate_prometheus_metrics()), re.MULTILINE)
+    assert declared <= set(listed)
 
 
 @pytest.mark.slow

@@ -44,6 +44,9 @@ class ExportedMetric(Generic[T_contra]):
     prefix: str | None = None
     """Replaces the prefix that the endpoint gives to RabbitMQ's metrics."""
 
+    def format_name(self, endpoint_prefix: str) -> str:
+        return (self.prefix or endpoint_prefix) + self.name
+
 
 @dataclass(frozen=True, eq=False)
 class ExportedHistogram(Generic[T_contra]):
@@ -54,6 +57,9 @@ class ExportedHistogram(Generic[T_contra]):
     help: str
     value: Callable[[T_contra], BucketCounts | None]
     bounds: Sequence[float]
+
+    def format_name(self, endpoint_prefix: str) -> str:
+        return endpoint_prefix + self.name
 
 
 def export_statistic(field_name: str, declared: PrometheusMetric) -> ExportedMetric[object]:
@@ -96,7 +102,7 @@ class Exposition:
             for metric in metrics:
                 if (value := metric.value(obj)) is not None:
                     self.add_sample(
-                        (metric.prefix or prefix) + metric.name,
+                        metric.format_name(prefix),
                         metric.help,
                         value,
                         {**labels, **metric.labels},
@@ -108,7 +114,7 @@ class Exposition:
     ) -> None:
         """Add each histogram of each object, if it has values."""
         for histogram in histograms:
-            name = prefix + histogram.name
+            name = histogram.format_name(prefix)
             bounds = [*map(floatToGoString, (*histogram.bounds, inf))]
             for obj, labels in objects:
                 if (buckets := histogram.value(obj)) is not None:
