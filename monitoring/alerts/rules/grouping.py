@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from monitoring.flows.problems import Problem
+from monitoring.flows.problems import ChangeKind, Problem
 
 CAUSE_GRACE_S: Final = 45.0
 """The time for which the alerts that a resolved cause has triggered may continue without notifying.
@@ -24,6 +24,10 @@ SAME_ONSET_S: Final = 120.0
 """The start of a problem with few messages is an estimate, so those of one incident can differ by this much."""
 SAME_FLOW_S: Final = 900.0
 """A fault of a flow can cause its further symptoms for this long, as when failures build a backlog."""
+_ROUTE_REMOVALS: Final[frozenset[ChangeKind]] = frozenset(
+    {"queue_deleted", "queue_recreated", "binding_removed"}
+)
+_DEPLOYMENTS: Final[frozenset[ChangeKind]] = frozenset({"consumers_restarted", "settings_changed"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,13 +219,28 @@ def _can_report(first: GroupMember, later: GroupMember, now: float) -> bool:
 
 def _follows_from(first: Problem, later: Problem, key: str) -> bool:
     """Return whether two problems that share ``key`` start together, or one flow's fault has a further symptom."""
+    is_same_flow = key == f"queue {later.subject}" or later.is_private
+    if not is_same_flow and _have_separate_causes(first, later):
+        return False
     if abs(later.onset - first.onset) <= SAME_ONSET_S:
         return True
     has_own_cause = any(
         change.at > first.onset + SAME_ONSET_S and not change.refusal for change in later.changes
     )
-    is_same_flow = key == f"queue {later.subject}" or later.is_private
     return is_same_flow and later.onset - first.onset <= SAME_FLOW_S and not has_own_cause
+
+
+def _have_separate_causes(first: Problem, later: Problem) -> bool:
+    """Return whether one problem follows a removed route, and the other a deployment or new settings.
+
+    Each needs its own remedy, even if one application has both problems at the same time.
+    """
+    first_kinds = {change.kind for change in first.changes}
+    later_kinds = {change.kind for change in later.changes}
+    return first_kinds.isdisjoint(later_kinds) and any(
+        removals & _ROUTE_REMOVALS and deployments & _DEPLOYMENTS
+        for removals, deployments in ((first_kinds, later_kinds), (later_kinds, first_kinds))
+    )
 
 
 def _precedence(member: GroupMember) -> tuple[int, bool, int, float, str]:

@@ -230,6 +230,20 @@ def test_flows_of_one_application_that_fail_together_are_one_incident() -> None:
     assert find_causes([later, together, unrelated, first], NOW) == {together.key: first.key}
 
 
+@pytest.mark.parametrize(("deleted_at", "deployed_at"), [(100, 150), (150, 100)])
+def test_deleted_queue_and_bad_deployment_notify_separately(deleted_at: float, deployed_at: float) -> None:
+    key = "application / shop"
+    deletion = flow_alert("invoices", deleted_at, key, changes=(Change(deleted_at, "queue_deleted"),))
+    deployment = flow_alert("orders", deployed_at, key, changes=(Change(deployed_at, "consumers_restarted"),))
+    assert find_causes([deletion, deployment], NOW) == {}
+
+
+def test_deleted_queue_explains_the_crash_of_its_application() -> None:
+    deletion = flow_alert("invoices", 100, "application / shop", changes=(Change(100, "queue_deleted"),))
+    crash = flow_alert("orders", 105, "application / shop", changes=(Change(101, "consumers_left"),))
+    assert find_causes([deletion, crash], NOW) == {crash.key: deletion.key}
+
+
 def test_further_symptom_of_a_flow_is_new_if_it_has_its_own_cause() -> None:
     first = flow_alert("orders", 100)
     symptom = flow_alert("orders", 600)
