@@ -63,6 +63,8 @@ class ConsoleAdminSite(AdminSite):
                 request
             ):
                 return redirect_to_login(request.get_full_path(), reverse("account_reauthenticate"))
+            elif _has_initial_values(request):
+                return HttpResponseRedirect(request.path)
             return view(request, *args, **kwargs)
 
         return super().admin_view(cast(AnyView, guarded), cacheable)
@@ -96,3 +98,11 @@ def _needs_reauthentication_first(request: HttpRequest) -> bool:
     match = request.resolver_match
     name = (match.url_name or "") if match else ""
     return name in _NON_RESUBMITTABLE_FORMS
+
+
+def _has_initial_values(request: HttpRequest) -> bool:
+    """Return whether a link fills in an add form. Django would show its values without a warning."""
+    match = request.resolver_match
+    is_add_form = match is not None and (match.url_name or "").endswith("_add")
+    # The admin's own parameters, such as ``_popup``, start with an underscore.
+    return is_add_form and any(not name.startswith("_") for name in request.GET)

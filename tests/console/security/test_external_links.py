@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 from django.test import Client
 from django.urls import reverse
@@ -75,3 +77,13 @@ def test_only_the_consoles_own_links_set_values_without_a_warning(
     url = reverse("queue-pause", args=["local", "/", "orders"])
     response = operator.get(url, {"reason": "x"}, headers={"Sec-Fetch-Site": site, "Referer": referrer})
     assert (LINK_WARNING in response.text) == has_warning
+
+
+@pytest.mark.parametrize(
+    ("page", "field"), [("monitoring_allowedaddress_add", "network"), ("brokers_cluster_add", "name")]
+)
+def test_a_link_cannot_fill_in_an_admin_form(
+    login_as: Callable[[str], Client], page: str, field: str
+) -> None:
+    response = login_as("admin").get(reverse(f"admin:{page}"), {field: "10.0.0.0/8"}, follow=True)
+    assert not response.context["adminform"].form[field].value()
