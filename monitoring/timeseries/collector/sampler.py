@@ -160,9 +160,8 @@ class Sampler:
             self._is_unreachable = False
             self._record_sample(at, sample)
         for service, since in self._heartbeat_times.items():
-            self._put(
-                at, Subject("console", service), {"heartbeat_age": from_stored("heartbeat_age", since, at)}
-            )
+            age_s = max(0.0, at - since) if since else 0.0
+            self._put(at, Subject("console", service), {"heartbeat_age": age_s})
 
     def take_blocks(self, at: int) -> list[tuple[Subject, Grid]]:
         """Return the metric blocks to write: the completed ones, and those in progress up to the Unix time ``at``.

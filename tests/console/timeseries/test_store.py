@@ -336,3 +336,14 @@ def test_roll_up_decodes_one_series_at_a_time(row: Cluster, monkeypatch: pytest.
     collector.downsample(START + HOUR_S)
     assert len(columns) >= queue_count
     assert max(retained_counts) <= 2
+
+
+def test_heartbeats_are_stored_as_ages(row: Cluster) -> None:
+    collector = ManualCollector(row)
+    collector.sampler.set_heartbeat_ages({"notifications": 120.0, "redis": 0.0}, START)
+    for second in range(10):
+        collector.sample(START + second)
+    collector.write(START + 10)
+    for service, expected in (("notifications", [120, 121, 122]), ("redis", [0, 0, 0])):
+        points = store.read(row.pk, Subject("console", service), ["heartbeat_age"], START, START + 3)
+        assert points["heartbeat_age"].values == expected
