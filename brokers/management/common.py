@@ -22,7 +22,7 @@ from brokers.framework.operations.parameters import P, parse_parameters
 from brokers.framework.operations.risks import describe_effects
 from brokers.framework.operations.selection import MessageParameters, parse_headers
 from brokers.framework.operations.stored_plan import StoredPlan
-from brokers.management.handlers import DEST_PREFIX, Options, run_handler, set_handler
+from brokers.management.handlers import DEST_PREFIX, Options, run_handler, set_handler, without_info_logs
 from brokers.management.interruption import (
     DEFAULT_CLUSTER,
     Interrupted,
@@ -110,7 +110,8 @@ class ClusterCommand(BaseCommand):
         return subcommands
 
     def handle(self, *args: Any, **options: Any) -> None:
-        run_handler(options)
+        with without_info_logs():
+            run_handler(options)
 
     def set_cluster_handler(
         self,

@@ -6,8 +6,10 @@ Each command or subcommand names its dataclass and its handler with ``set_handle
 
 from __future__ import annotations
 
+import logging
 from argparse import ArgumentParser
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from typing import Any, Final, Generic, TypeVar
 
@@ -43,6 +45,19 @@ def run_handler(parsed: Mapping[str, Any]) -> None:
     """Call the handler that the result of ``parse_args`` selects."""
     handler: Handler[Options] = parsed["handler"]
     handler.run(read_options(handler.options_class, parsed))
+
+
+@contextmanager
+def without_info_logs() -> Iterator[None]:
+    """Hide informational log records while a command prints its own result. ``MQ_LOG_LEVEL=debug`` shows them."""
+    root = logging.getLogger()
+    level = root.level
+    if level == logging.INFO:
+        root.setLevel(logging.WARNING)
+    try:
+        yield
+    finally:
+        root.setLevel(level)
 
 
 def read_options(options_class: type[OptionsT], parsed: Mapping[str, Any]) -> OptionsT:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import socket
 import sys
 import textwrap
@@ -39,7 +38,7 @@ from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.framework.operations.parameters import RiskType, parse_parameters
 from brokers.management.common import format_plan, raise_unless_done, run_operation
-from brokers.management.handlers import Options, run_handler, set_handler
+from brokers.management.handlers import Options, run_handler, set_handler, without_info_logs
 from brokers.models import Cluster, Operation
 from brokers.system.environment import env
 from brokers.system.network import safe_http
@@ -130,15 +129,8 @@ class Command(BaseCommand):
         set_handler(parser, AdoptOptions, self._adopt)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        root = logging.getLogger()
-        level = root.level
-        # The command prints each step itself. MQ_LOG_LEVEL=debug still shows all records.
-        if level == logging.INFO:
-            root.setLevel(logging.WARNING)
-        try:
+        with without_info_logs():
             run_handler(options)
-        finally:
-            root.setLevel(level)
 
     def _adopt(self, options: AdoptOptions) -> None:
         self._options = options

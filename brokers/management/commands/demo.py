@@ -6,6 +6,7 @@ from argparse import ArgumentParser
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 from django.conf import settings
 from django.core.management.base import CommandError
@@ -21,7 +22,7 @@ from brokers.management.common import (
     ClusterOptions,
     run_and_report,
 )
-from brokers.management.handlers import set_handler
+from brokers.management.handlers import run_handler, set_handler
 from brokers.management.standalone import STARTUP_ERRORS
 from brokers.models import Cluster, Demo
 
@@ -35,6 +36,10 @@ class Command(ClusterCommand):
     """Run a demo shop that sends real AMQP traffic through its own virtual host. Without a subcommand, also
     start the broker and the console if they are not running.
     """
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        """Keep the informational log records, because this process can run the console."""
+        run_handler(options)
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         subcommands = self.add_subcommands(parser, required=False)
