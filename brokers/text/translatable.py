@@ -125,6 +125,18 @@ def starts_with_message(text: str, message: str) -> bool:
     return isinstance(source, dict) and source["text"] == message
 
 
+def find_number(text: str, singular: str) -> int | None:
+    """Return the number of the part of ``text`` whose plural message has the ID ``singular``, or None."""
+    sources = [_source_of(text)]
+    while sources:
+        source = sources.pop()
+        if isinstance(source, list):
+            sources += source
+        elif isinstance(source, dict) and source["text"] == singular:
+            return int(source["number"])
+    return None
+
+
 def serialize(text: str) -> str:
     """Return the stored form of ``text``: English, ``SOURCE_SEPARATOR``, and the source as JSON."""
     if isinstance(text, Text):

@@ -149,8 +149,8 @@ _UNDELIVERED: Final[tuple[Reason, ...]] = ("missed", "unroutable", "returned", "
 _CHANGES: Final[Mapping[ChangeKind, _ChangeTexts]] = {
     "queue_deleted": _ChangeTexts(
         _("Queue {name} was deleted{by}."),
-        _("Declare the queue with its bindings, and restart its consumers. If the deletion was intended, mark this "
-          "alert as expected."),
+        _("Restore the queue and its messages from a backup, or declare it with its bindings. Then restart its "
+          "consumers. If the deletion was intended, mark this alert as expected."),
         _UNDELIVERED,
     ),
     "queue_recreated": _ChangeTexts(

@@ -6,9 +6,9 @@ some. A queue that is in a backup but not in the cluster was deleted without a r
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from dataclasses import dataclass
-from datetime import UTC, datetime
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from django.db.models import Max, Q, QuerySet
@@ -16,19 +16,22 @@ from django.db.models import Max, Q, QuerySet
 from brokers.backup_storage.keys import current_key_id
 from brokers.domain.types import Queue, QueueKey
 from brokers.features.backups.archive.runner import refresh
+from brokers.features.backups.operations.restore import Restore
+from brokers.features.backups.operations.restore_queue import RestoreQueue
 from brokers.features.queues.operations import DeleteQueue
-from brokers.framework.live.client_texts import CLIENT_ACTION_TEXTS
+from brokers.framework.live.client_texts import CLIENT_ACTION_TEXTS, describes, read_message_count
 from brokers.framework.operations import visible_operations
 from brokers.framework.operations.bulk import BACKGROUND_TYPE_SUFFIX
 from brokers.framework.operations.identity import read_cluster_uid
 from brokers.models import Backup, BackupQueue, Cluster, Event, Operation
 from brokers.text.naming import queue_name
-from brokers.text.translatable import starts_with_message
 
 MAX_RECORDS_READ: Final = 200
 """Max deletions that are read from each source."""
 MAX_UNRESTORABLE_LISTED: Final = 20
 """Clients delete temporary queues constantly. These must not hide the queues that can be restored."""
+MAX_RECORD_DELAY: Final = timedelta(seconds=30)
+"""Two records of one deletion can differ by this much, because the archive notices it in its next round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +53,10 @@ class Deletion:
     """None if the deletion was not recorded."""
     point: RestorePoint | None
     exists_again: bool
+    messages: int | None = None
+    """The messages that were deleted with the queue, if an event names them."""
+    restored_by: int | None = None
+    """The ID of the latest operation that has restored the queue since. Another restore would create duplicates."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,10 +74,11 @@ def list_deletions(cluster: Cluster, search: str = "") -> DeletionList:
     if cluster.archives.filter(enabled=True).exists():
         refresh(cluster)  # A deletion may be newer than the collector's last poll.
     archived = list(cluster.deleted_queues().filter(name__icontains=search)[:MAX_RECORDS_READ])
+    events = _deletions_by_clients(cluster, search)
     sources = (
         [((row.vhost, row.name), row.deleted) for row in archived],
         _deletions_by_console(cluster, search),
-        _deletions_by_clients(cluster, search),
+        [((event.vhost, event.queue), event.started) for event in events],
     )
     deleted_at: dict[QueueKey, datetime] = {}
     for source in sources:
@@ -84,6 +92,16 @@ def list_deletions(cluster: Cluster, search: str = "") -> DeletionList:
     for key, point in _backup_points(saved, points):
         points[key].append(point)
     rows = [_to_deletion(key, deleted_at.get(key), points[key], key in existing) for key in points]
+    latest_events = {(event.vhost, event.queue): event for event in reversed(events)}
+    restores = _list_restores(cluster)
+    rows = [
+        replace(
+            row,
+            messages=_count_deleted_messages(row, latest_events.get((row.vhost, row.name))),
+            restored_by=_find_restore(row, restores),
+        )
+        for row in rows
+    ]
     restorable = [row for row in rows if row.point is not None]
     others = [row for row in rows if row.point is None and not Queue(row.vhost, row.name).is_helper]
     others.sort(key=_sort_time, reverse=True)
@@ -102,6 +120,36 @@ def _to_deletion(
     if newest is not None and deleted is not None and deleted < newest.at:
         deleted = None  # The record is about an earlier queue with the same name.
     return Deletion(*key, deleted=deleted, point=newest, exists_again=exists_again)
+
+
+def _count_deleted_messages(row: Deletion, event: Event | None) -> int | None:
+    if event is None or row.deleted is None or row.deleted - event.started > MAX_RECORD_DELAY:
+        return None
+    return read_message_count(event.text)
+
+
+def _list_restores(cluster: Cluster) -> list[Operation]:
+    """Return the latest restores that are complete, partial or in progress, newest first."""
+    is_restore = Q(kind__in=(Restore.name, RestoreQueue.name))
+    is_abandoned = Q(state__in=(Operation.State.PLANNED, Operation.State.FAILED, Operation.State.CANCELLED))
+    return list(visible_operations(cluster, is_restore & ~is_abandoned)[:MAX_RECORDS_READ])
+
+
+def _find_restore(row: Deletion, restores: Iterable[Operation]) -> int | None:
+    if not row.exists_again or row.deleted is None:
+        return None
+    since = row.deleted
+    return next((op.pk for op in restores if op.created >= since and _is_restored_by(row, op)), None)
+
+
+def _is_restored_by(row: Deletion, operation: Operation) -> bool:
+    params = operation.params
+    if operation.kind == RestoreQueue.name:
+        return (row.vhost, row.name) == (params["vhost"], params["name"])
+    if params.get("prefix") or params.get("names"):
+        return False  # The messages may have gone to a queue with another name.
+    queues = params.get("queues")
+    return queues is None or [row.vhost, row.name] in queues
 
 
 def _sort_time(row: Deletion) -> datetime:
@@ -124,16 +172,16 @@ def _deletions_by_console(cluster: Cluster, search: str) -> list[tuple[QueueKey,
     return deletions[:MAX_RECORDS_READ]
 
 
-def _deletions_by_clients(cluster: Cluster, search: str) -> list[tuple[QueueKey, datetime]]:
+def _deletions_by_clients(cluster: Cluster, search: str) -> list[Event]:
     # An event has no column for the action, but its text is stored with the message ID.
     message = CLIENT_ACTION_TEXTS["deleted"]
     events = Event.objects.visible_in(cluster).filter(
         severity=Event.Severity.WARNING, text__contains=message, queue__icontains=search
     )
     return [
-        ((event.vhost, event.queue), event.started)
+        event
         for event in events.exclude(queue="")[:MAX_RECORDS_READ]
-        if starts_with_message(event.text, message)  # A refusal quotes the deletion that has caused it.
+        if describes(event.text, "deleted")  # A refusal quotes the deletion that has caused it.
     ]
 
 

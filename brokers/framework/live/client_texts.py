@@ -10,7 +10,7 @@ from brokers.domain.refusals import Refusal, label_target, list_refusals
 from brokers.domain.types import Node
 from brokers.text.formatting import duration
 from brokers.text.naming import queue_name
-from brokers.text.translatable import format_plural, gettext_noop
+from brokers.text.translatable import find_number, format_plural, gettext_noop, starts_with_message
 from brokers.text.translatable import gettext as _
 
 CLIENT_ACTION_TEXTS: Final = {
@@ -88,6 +88,16 @@ def describe_action(action: ClientAction) -> str:
     if action.messages:
         text += format_plural(", with %(count)s message", ", with %(count)s messages", action.messages)
     return text + _(".")
+
+
+def describes(text: str, act: str) -> bool:
+    """Return whether ``text``, which can be a stored one, is from ``describe_action`` for ``act`` on a queue."""
+    return starts_with_message(text, CLIENT_ACTION_TEXTS[act])
+
+
+def read_message_count(text: str) -> int | None:
+    """Return the number of removed messages in a text from ``describe_action``, or None if it names none."""
+    return find_number(text, ", with %(count)s message")
 
 
 def describe_omitted(first: ClientAction, omitted: OmittedActions) -> str:

@@ -93,6 +93,8 @@ def describe_effects(effects: Iterable[Effect]) -> list[str]:
 def _describe_objects(effect: Effect) -> str:
     if effect.kind not in KIND_COUNTS:
         return KIND_LABELS[effect.kind]
+    if (effect.action, effect.kind) == ("republish", "queue"):
+        return _("most or all messages of a queue")
     if not effect.count.is_known:
         return _("an unknown number of %s") % KIND_LABELS[effect.kind]
     objects = KIND_COUNTS[effect.kind](effect.count.known_part)

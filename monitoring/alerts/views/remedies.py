@@ -172,6 +172,7 @@ def _list_remedies(
     if problem is None:
         links = _LINKS_BY_RULE.get(alert.rule.slug, _LINKS_BY_KIND.get(kind, ()))
     else:
+        yield from _link_to_deleted_queue(problem, cluster)
         yield from _link_to_break(problem, cluster)
         links = _choose_flow_links(problem)
     if messages is not None:
@@ -196,6 +197,21 @@ def _list_remedies(
         if link.url_name == "tasks" and kind == SubjectKind.QUEUE:
             query += _filter_tasks(*subject)
         yield SuggestedAction(link.text, href + query, link.is_operation)
+
+
+def _link_to_deleted_queue(problem: Problem, cluster: Cluster) -> Iterator[SuggestedAction]:
+    """Yield the link that restores the queue whose deletion has preceded ``problem``."""
+    names = [change.name for change in problem.changes if change.kind in ("queue_deleted", "queue_recreated")]
+    action = problem.refusal.change if problem.refusal else None
+    if action is not None and (action.act, action.resource) == ("deleted", "queue"):
+        names.append(action.queue)
+    if not names or not cluster.read_scope.is_whole_cluster:
+        return
+    if "archive" not in cluster.adapter().unsupported_capabilities:
+        query = f"?{urlencode({'search': names[0]})}" if len(set(names)) == 1 else ""
+        yield SuggestedAction(
+            _("Restore a deleted queue"), reverse("queues-deleted", args=(cluster.slug,)) + query
+        )
 
 
 def _link_to_break(problem: Problem, cluster: Cluster) -> Iterator[SuggestedAction]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import groupby, islice
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from brokers.features.operation_log.views import (
     parse_operation_filters,
 )
 from brokers.framework.db.text_search import search_filter
+from brokers.framework.live.client_texts import describes, read_message_count
 from brokers.framework.live.page import Context, Page, Part, Rows
 from brokers.framework.live.state import State
 from brokers.framework.live.table import PAGE_SIZE, clean_page_param, paginate_queryset
@@ -33,6 +34,9 @@ LOOKAHEAD_S: Final = 300.0
 
 MIN_COLLAPSED_EVENTS: Final = 4
 """This many consecutive minor queue events collapse into one line. A node restart causes many."""
+
+MAX_CHURN_LIFETIME: Final = timedelta(minutes=1)
+"""The deletion of an empty queue that is at most this old is a minor event."""
 
 OPERATION_FILTERS: Final = ("only", "kind", "state", "user")
 """With any of these filters, the timeline has only operations."""
@@ -72,10 +76,29 @@ def merge_newest(count: int, *sources: Iterable[TimelineEntry]) -> list[Timeline
 def collapse_minor_events(entries: Iterable[TimelineEntry]) -> list[TimelineEntry | CollapsedEvents]:
     """Return ``entries`` with each sequence of consecutive minor events collapsed into one item."""
     lines: list[TimelineEntry | CollapsedEvents] = []
-    for is_minor, run in groupby(entries, key=_is_minor):
+    newest_first = list(entries)
+    churn = _find_churn(newest_first)
+    for is_minor, run in groupby(newest_first, key=lambda entry: id(entry) in churn or _is_minor(entry)):
         group = list(run)
         lines += [CollapsedEvents(group)] if is_minor and len(group) >= MIN_COLLAPSED_EVENTS else group
     return lines
+
+
+def _find_churn(newest_first: Sequence[TimelineEntry]) -> set[int]:
+    """Return the ``id`` of each event that deletes an empty queue soon after its declaration."""
+    declared_at: dict[tuple[str, str], datetime] = {}
+    churn = set()
+    for event in reversed(newest_first):
+        if not isinstance(event, Event):
+            continue
+        key = event.vhost, event.queue
+        if describes(event.text, "declared"):
+            declared_at[key] = event.started
+        elif describes(event.text, "deleted") and key in declared_at:
+            is_short_lived = event.started - declared_at.pop(key) <= MAX_CHURN_LIFETIME
+            if is_short_lived and not read_message_count(event.text):
+                churn.add(id(event))
+    return churn
 
 
 def _is_minor(entry: TimelineEntry) -> bool:

@@ -15,10 +15,12 @@ from django.http import QueryDict
 from django.test import Client
 from django.utils import timezone
 
+from brokers.adapters.interfaces.clients import ClientAction
 from brokers.domain.refusals import Refusal
 from brokers.framework.ui.selection_query import selection_from_query
 from brokers.models import Cluster
 from monitoring.alerts.views.diagram import draw_flow, locate_break
+from monitoring.alerts.views.remedies import remedies_for
 from monitoring.alerts.views.selections import select_messages
 from monitoring.flows.problems import TOLERANCES, Change, Problem, Rates, Reason
 from mqconsole.accounts.models import User
@@ -115,10 +117,28 @@ def test_a_selection_warns_of_duplicates(row: Cluster) -> None:
 def test_no_link_leads_to_a_deleted_queue(viewer: Client, row: Cluster) -> None:
     change = Change(START, "queue_deleted", "billing", actor="deploy")
     alert = create_flow_alert(row, build_problem("missed", "billing", changes=(change,)))
-    assert find_actions(viewer.get(URL).text) == [f"{URL}topology/exchanges/of/~2F/shop/"]
+    assert find_actions(viewer.get(URL).text) == [f"{URL}queues/deleted/?search=billing"]
     html = viewer.get(f"{URL}alerts/of/{alert.pk}/").text
     assert "Queue billing was deleted by deploy." in html
     assert "/queues/~2F/billing/" not in html
+
+
+DELETED = ClientAction(START, "deleted", "/", "billing", "deploy", "10.0.0.1:5")
+
+
+@pytest.mark.parametrize(
+    ("reason", "change"),
+    [
+        ("returned", Change(START, "queue_deleted", "billing")),
+        ("unroutable", Change(START, "queue_recreated", "billing")),
+        ("refused", Change(START, "refusal", refusal=Refusal("shop", "/", "not_found", change=DELETED))),
+    ],
+)
+def test_a_notification_leads_to_the_restore_of_a_deleted_queue(
+    row: Cluster, reason: Reason, change: Change
+) -> None:
+    alert = create_flow_alert(row, build_problem(reason, changes=(change,)))
+    assert next(remedies_for(alert)).href == f"{URL}queues/deleted/?search=billing"
 
 
 def test_the_queue_page_gives_the_advice_of_the_alert(

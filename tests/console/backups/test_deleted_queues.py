@@ -86,6 +86,38 @@ def test_deletions_without_a_backup_are_listed(row: Cluster, operator: Client) -
     assert "No usable backup" in operator.get(URL).text
 
 
+def test_the_list_shows_how_many_messages_were_deleted(row: Cluster, operator: Client) -> None:
+    deletion = ClientAction(
+        timezone.now().timestamp(), "deleted", "/", "bills", "app", "10.0.0.1:5", "", 1413
+    )
+    record_events(row, (), [deletion])
+    assert "1,413 messages" in operator.get(URL).text
+    row.events.update(started=timezone.now() - timedelta(hours=1))
+    record_deletion(row, "bills")
+    assert listed(operator)["bills"].messages is None
+
+
+@pytest.mark.parametrize(
+    ("kind", "params", "state", "is_restored"),
+    [
+        ("restore-queue", {"vhost": "/", "name": "orders"}, "done", True),
+        ("restore-queue", {"vhost": "/", "name": "orders"}, "failed", False),
+        ("restore", {"queues": [["/", "orders"]]}, "done", True),
+        ("restore", {"queues": None}, "done", True),
+        ("restore", {"queues": []}, "done", False),
+        ("restore", {"queues": None, "prefix": "old."}, "done", False),
+    ],
+)
+def test_a_restored_queue_is_marked_until_its_next_deletion(
+    row: Cluster, backup: Backup, operator: Client, kind: str, params: Any, state: str, is_restored: bool
+) -> None:
+    record_deletion(row, "orders")
+    row.operations.create(kind=kind, params=params, state=state)
+    assert ("already restored" in operator.get(URL).text) == is_restored
+    record_deletion(row, "orders")
+    assert listed(operator)["orders"].restored_by is None
+
+
 def test_temporary_queues_do_not_hide_a_restorable_queue(
     row: Cluster, backup: Backup, fake: FakeCluster, operator: Client
 ) -> None:

@@ -134,3 +134,24 @@ def test_minor_events_are_collapsed() -> None:
     restarted = Event(severity="info", node="n")
     lines = collapse_minor_events([*minor, restarted, minor[0], stopped])
     assert lines == [CollapsedEvents(minor), restarted, minor[0], stopped]
+
+
+def test_queue_churn_is_collapsed_unless_it_deletes_messages(row: Cluster) -> None:
+    start = time.time() - 300
+    steps = [
+        (0, "declared", "old", 0),
+        (100, "declared", "a", 0),
+        (101, "deleted", "a", 0),
+        (102, "declared", "b", 0),
+        (103, "deleted", "b", 0),
+        (104, "declared", "full", 0),
+        (105, "deleted", "full", 3),
+        (106, "deleted", "old", 0),
+    ]
+    actions = [
+        ClientAction(start + delay, act, "/", name, "app", "10.0.0.5:5123", "", messages)
+        for delay, act, name, messages in steps
+    ]
+    events.record_events(row, (), actions)
+    old, full, *minor = Event.objects.all()
+    assert collapse_minor_events([old, full, *minor]) == [old, full, CollapsedEvents(minor)]

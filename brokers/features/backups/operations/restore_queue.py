@@ -237,7 +237,9 @@ def _with_archive(
     deletion = row.deleted_queues().filter(vhost=params.vhost, name=params.name).first()
     archive = row.archives.first() if deletion is None else deletion.archive
     if archive is None:
-        raise PreconditionFailed(_("This cluster has no archive. Enable the continuous archive first."))
+        raise PreconditionFailed(
+            _("This cluster has no archive. Restore the queue from a backup, under Queues > Deleted queues.")
+        )
     if params.at is None:
         if deletion is None:
             raise PreconditionFailed(
