@@ -124,7 +124,7 @@ def run(
         def now(cls, tz: tzinfo | None = None) -> Any:
             return datetime.fromtimestamp(now(), tz)
 
-    def receive(method: str, url: str, body: bytes, headers: object) -> SimpleNamespace:
+    def receive(method: str, url: str, body: bytes, headers: object, allowlist: object) -> SimpleNamespace:
         received.extend(Received(clock.at_s, item) for item in json.loads(body)["notifications"])
         return SimpleNamespace(status=204)
 
