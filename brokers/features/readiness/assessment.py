@@ -31,7 +31,7 @@ SURVIVED_SCENARIOS: Final = {
 Verdict = Literal["protected", "needs-attention", "at-risk", "unknown"]
 Fix = Literal["nodes", "replicas", "queues", "backups", "standby", "drills", "readiness"]
 """The URL name of the page that fixes a finding, or ``readiness`` if the fix is outside the console."""
-Impact = Literal["message-loss", "downtime", "console-data", "advisory"]
+Impact = Literal["current-outage", "message-loss", "downtime", "console-data", "advisory"]
 """The effect of a finding, from the most to the least severe."""
 
 
@@ -239,7 +239,8 @@ def _cluster_findings(
         return
     downtime = partial(Finding, fix="nodes", impact="downtime")
     if facts.offline_nodes:
-        yield downtime(_("Start the nodes that are down: %s.") % ", ".join(sorted(facts.offline_nodes)))
+        names = ", ".join(sorted(facts.offline_nodes))
+        yield Finding(_("Start the nodes that are down: %s.") % names, "nodes", "current-outage")
     if count := sum(count for group, count in groups.items() if len(group.online) < 3):
         yield downtime(_("Bring three replicas online for %s.") % plurals.queues(count), fix="replicas")
     if scenario == "zone" and not all(place.zone for place in facts.nodes.values()):

@@ -209,9 +209,7 @@ def _link_to_deleted_queue(problem: Problem, cluster: Cluster) -> Iterator[Sugge
         return
     if "archive" not in cluster.adapter().unsupported_capabilities:
         query = f"?{urlencode({'search': names[0]})}" if len(set(names)) == 1 else ""
-        yield SuggestedAction(
-            _("Restore a deleted queue"), reverse("queues-deleted", args=(cluster.slug,)) + query
-        )
+        yield SuggestedAction(_("Restore queue"), reverse("queues-deleted", args=(cluster.slug,)) + query)
 
 
 def _link_to_break(problem: Problem, cluster: Cluster) -> Iterator[SuggestedAction]:

@@ -123,6 +123,11 @@ def test_missing_replicas(changes: dict[str, Any]) -> None:
     assert disk.method == "archive"
 
 
+def test_a_node_that_is_down_is_the_first_fix() -> None:
+    fixes = rank_fixes(assess(replace(SAFE, nodes=ONE_DISK, copies=[], offline_nodes=frozenset("c"))))
+    assert fixes[0][0].text == "Start the nodes that are down: c."
+
+
 def test_fixes_are_listed_once_and_ranked_by_impact() -> None:
     fixes = rank_fixes(
         assess(replace(SAFE, nodes=ONE_DISK, copies=[HISTORY], database_backup=None, evidence={}))
