@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
-from typing import get_args
+from typing import Any, get_args
 
 from django.template import Context, Template
 from django.test import Client
@@ -138,7 +138,7 @@ def test_minor_events_are_collapsed() -> None:
 
 def test_queue_churn_is_collapsed_unless_it_deletes_messages(row: Cluster) -> None:
     start = time.time() - 300
-    steps = [
+    steps: list[tuple[int, Any, str, int]] = [
         (0, "declared", "old", 0),
         (100, "declared", "a", 0),
         (101, "deleted", "a", 0),
