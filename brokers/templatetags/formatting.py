@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 from django import template
 from django.urls import reverse
 from django.utils import timezone
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
@@ -105,6 +105,13 @@ def timestamp(value: datetime | float | None) -> str | SafeString:
 def marked(context: template.Context, text: str) -> SafeString:
     """Render ``text`` with the matches of the page's message ``search`` highlighted."""
     return mark_matches(text, context.get("search") or "")
+
+
+@register.filter
+def break_after_dots(name: str) -> SafeString:
+    """Let a dotted name wrap between its parts instead of inside a word."""
+    first, *others = name.split(".")
+    return format_html("{}{}", first, format_html_join("", ".<wbr>{}", ((part,) for part in others)))
 
 
 @register.filter

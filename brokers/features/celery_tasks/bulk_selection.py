@@ -92,10 +92,9 @@ class BulkSelector:
         if not self.task_filter.worker:
             return True
         failure = TaskFailure.read(row)
-        return (
-            failure is not None
-            and mask_text(self.reader.mask, "worker", failure.worker) == self.task_filter.worker
-        )
+        if failure is None:
+            return False
+        return self.task_filter.matches_worker(mask_text(self.reader.mask, "worker", failure.worker))
 
 
 def _build_refusal() -> ValueError:

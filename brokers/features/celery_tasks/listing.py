@@ -75,6 +75,7 @@ class TaskFilter:
     """A part of the name, or a pattern with ``*`` for all of it. The case is ignored."""
     queue: str = ""
     worker: str = ""
+    """Like ``name``, but a complete name, which has an ``@``, matches only itself."""
     is_unresolved: bool = False
     """True for only the tasks that wait for an operator in a failed-task queue."""
     hides_dismissed: bool = False
@@ -129,7 +130,7 @@ class TaskFilter:
 
     @property
     def name_pattern(self) -> str:
-        return f"*{self.name}*" if self.name and "*" not in self.name else self.name
+        return _to_pattern(self.name)
 
     @cached_property
     def _name_search(self) -> MessageSearch:
@@ -138,13 +139,31 @@ class TaskFilter:
     def matches_name(self, name: str) -> bool:
         return all(term.matches_value(name) for term in self._name_search.terms)
 
+    @property
+    def is_worker_exact(self) -> bool:
+        """Whether one worker is meant, so that ``celery@web1`` does not select ``celery@web10``."""
+        return "@" in self.worker and "*" not in self.worker
+
+    @property
+    def worker_pattern(self) -> str:
+        return self.worker if self.is_worker_exact else _to_pattern(self.worker)
+
+    @cached_property
+    def _worker_search(self) -> MessageSearch:
+        return MessageSearch.parse(_add_terms(MessageSelection(), {"worker": self.worker_pattern}).search)
+
+    def matches_worker(self, worker: str) -> bool:
+        if self.is_worker_exact:
+            return worker == self.worker
+        return all(term.matches_value(worker) for term in self._worker_search.terms)
+
     def select_messages(self) -> MessageSelection:
         """Return the criteria that a broker can apply. They also select bodies with a matching field ``task``."""
         return _add_terms(self.selection, {"task": self.name_pattern})
 
     def select_copies(self) -> MessageSelection:
         """Return the criteria for the copies of the tasks in their failed-task queue."""
-        failure = {"state": self.state or "", "worker": self.worker}
+        failure = {"state": self.state or "", "worker": self.worker_pattern}
         terms = {f"{TASK_FAILURE_HEADER}.{name}": value for name, value in failure.items()}
         return _add_terms(self.select_messages(), terms)
 
@@ -163,9 +182,13 @@ class TaskFilter:
         return (
             self.state in (None, entry.state)
             and self.queue in ("", entry.queue)
-            and self.worker in ("", worker)
+            and self.matches_worker(worker)
             and self.matches_name(name)
         )
+
+
+def _to_pattern(part: str) -> str:
+    return f"*{part}*" if part and "*" not in part else part
 
 
 def _add_terms(selection: MessageSelection, fields: dict[str, str]) -> MessageSelection:
@@ -294,8 +317,12 @@ class TaskList(MergedScan[Entry]):
         selection = replace(wanted.selection, history=True)
         headers: dict[str, str | None] = {"state": wanted.state, "queue": queue}
         if not self._reader.mask:  # Otherwise, the progress of the search could confirm a guess.
-            headers["worker"] = wanted.worker or None
-            selection = _add_terms(selection, {"name": wanted.name_pattern})
+            terms = {"name": wanted.name_pattern}
+            if wanted.is_worker_exact:
+                headers["worker"] = wanted.worker
+            else:
+                terms["worker"] = wanted.worker_pattern
+            selection = _add_terms(selection, terms)
         return replace(
             selection, headers={name: value for name, value in headers.items() if value is not None}
         )

@@ -125,6 +125,14 @@ class TaskMessage:
     def is_canceled(self) -> bool:
         return is_canceled(self.row)
 
+    @property
+    def was_settled_before_eta(self) -> bool:
+        """Whether its queue has delivered it early, either for an operator or because it was canceled."""
+        settled_at = self.row.get("settled_at")
+        if settled_at is None or self.task.eta is None:
+            return False
+        return _to_unix_time(self.task.eta) > settled_at + MAX_CLOCK_SKEW_S
+
     def is_due_after(self, at: float) -> bool:
         """Return whether the task may not run yet at the Unix time ``at``."""
         if self.broker_state == "scheduled":

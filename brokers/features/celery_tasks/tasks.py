@@ -200,7 +200,8 @@ def describe_attempt(
     attempt = replace(attempt, worker=holder.worker if holder else "")
     is_acked = broker_state in ("acked", "unknown")
     if is_acked and (holder is not None or observation.is_pending(message.row.get("settled_at"))):
-        return replace(attempt, state="running")  # Celery acknowledges a message when it starts the task.
+        # Celery acknowledges a message when it starts the task, but also when it discards a canceled one.
+        return replace(attempt, state="waiting" if message.was_settled_before_eta else "running")
     if not is_acked and message.is_due_after(observation.now):
         return replace(attempt, state="scheduled")
     changed_at = max(message.delivery_times or [message.published_at])

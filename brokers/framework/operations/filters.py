@@ -8,6 +8,7 @@ from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.retained import current_name
 from brokers.framework.operations.results import OmitIfNone, StoredModel
 from brokers.text.formatting import format_utc
+from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
 
 
@@ -46,7 +47,9 @@ def message_filters(selection: MessageSelection) -> Iterator[Filter]:
     if selection.consumer:
         yield Filter(text=_("Only messages that a matching consumer received"), content=selection.consumer)
     if positions is not None:
-        yield Filter(text=_("Only individually selected messages (%s)") % f"{len(positions):,}")
+        yield Filter(
+            text=format_plural("%(count)s selected message", "%(count)s selected messages", len(positions))
+        )
     if search:
         yield Filter(text=_("Only messages that match a search"), content=search)
     if selection.ids:

@@ -39,6 +39,7 @@ from brokers.framework.live.page import Renderer
 from brokers.framework.ui.base import resolve_live_page
 from brokers.framework.ui.selection_query import selection_from_query
 from brokers.models import Cluster, MaskingRule, RoleLimit
+from brokers.templatetags.formatting import break_after_dots
 from brokers.text.naming import queue_name
 from monitoring.timeseries.views.task_names import format_run_rate
 from mqconsole.accounts.models import ApiToken, User
@@ -425,6 +426,56 @@ def test_a_partial_name_selects_the_same_tasks_for_the_list_and_its_actions(
     assert [row["headers"]["id"] for row in copies if is_selected(selection, row)] == ["a"]
 
 
+@pytest.mark.parametrize("state", ["", "succeeded", "failed"])
+@pytest.mark.parametrize(
+    ("worker", "expected"),
+    [("WEB1", ["web1", "web10"]), ("celery@web1", ["web1"]), ("celery@*1", ["mail1", "web1"])],
+)
+def test_a_worker_is_found_by_a_part_of_its_name(
+    tasks: Tasks, operator: Client, state: str, worker: str, expected: list[str]
+) -> None:
+    for host in ("web1", "web10", "mail1"):
+        tasks.run(host, "succeeded" if state == "succeeded" else "failed", text=f"celery@{host}")
+    page = operator.get(TASKS, {"state": state, "worker": worker})
+    assert sorted(row["task"].id for row in page.context["rows"]) == expected
+    if state == "failed":
+        query = operator.get(page.context["actions"][0]["url"])["Location"].partition("?")[2]
+        selection = selection_from_query(QueryDict(query))
+        copies = tasks.fake.messages().stored["/", f"{FAILED_TASK_QUEUE_PREFIX}hello"]
+        assert {row["headers"]["id"] for row in copies if is_selected(selection, row)} == set(expected)
+
+
+def test_a_worker_links_to_its_tasks(tasks: Tasks, operator: Client) -> None:
+    tasks.hear("worker-heartbeat", "celery@web1", freq=2)
+    tasks.connect(1, "celery@web1", "hello")
+    tasks.save()
+    assert escape(f"{TASKS}?vhost=%2F&worker=celery%40web1") in operator.get(WORKERS).text
+
+
+def test_a_search_without_matches_offers_to_search_the_exceptions(tasks: Tasks, operator: Client) -> None:
+    tasks.run("a", "failed", text="KeyError")
+    offer = "Search the exceptions of failed tasks."
+    page = operator.get(TASKS, {"search": "KeyError"})
+    assert offer in page.text
+    url = f"{TASKS}?search=KeyError&state=failed"
+    assert escape(url) in page.text
+    assert [row["task"].id for row in operator.get(url).context["rows"]] == ["a"]
+    assert offer not in operator.get(TASKS, {"search": "OSError", "state": "failed"}).text
+
+
+@pytest.mark.parametrize(
+    ("eta", "expected"), [("2999-01-01T00:00:00+00:00", "waiting"), ("2020-01-01T00:00:00+00:00", "running")]
+)
+def test_an_ack_before_the_eta_is_no_start(tasks: Tasks, eta: str, expected: str) -> None:
+    """A worker acknowledges a canceled task when it discards it, and its event arrives later."""
+    tasks.send("a", eta=eta)["settled_at"] = time.time()
+    assert [entry.state for entry in list_all(tasks, TaskFilter())] == [expected]
+
+
+def test_a_task_name_wraps_after_its_dots() -> None:
+    assert break_after_dots("shop.<b>.pay") == "shop.<wbr>&lt;b&gt;.<wbr>pay"
+
+
 def test_the_failed_list_agrees_with_the_failures_above_it(tasks: Tasks, operator: Client) -> None:
     tasks.run("open", "failed")
     tasks.run("dismissed", "failed", copy="discarded")
@@ -453,6 +504,9 @@ def test_a_revocation_is_shown_until_a_worker_discards_the_task(tasks: Tasks, op
         assert text not in revoked
         assert text in other
     list_url = f"{TASKS}?vhost=%2F&queue=hello"
+    page = operator.get(list_url)
+    assert [row["task"].id for row in page.context["rows"] if row["is_revocation_pending"]] == ["a"]
+    assert page.text.count("revocation requested") == 1
     assert escape(list_url) in operator.get(f"/clusters/local/operations/{operation.pk}/").text
     dialog = "/clusters/local/queues/~2F/hello/revoke/"
     assert operator.get(dialog).context["back"] == list_url

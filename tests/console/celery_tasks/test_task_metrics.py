@@ -137,6 +137,25 @@ def test_a_backlog_is_counted_at_its_own_time(row: Cluster) -> None:
     assert set(read_history(row, START, now).list_rates("runs_lost")) == {0}
 
 
+def test_a_custom_rule_reports_unread_events(row: Cluster) -> None:
+    rule = Rule(subject_kind="queue", metric="task_events_behind", comparison="above", threshold=0)
+    collector = Collector(row)
+    runs = [run(ended_at=START + second) for second in range(1200)]
+    now = START + 1200
+
+    def is_met() -> bool:
+        snapshot = MetricsSnapshot(
+            now, True, {"queue": {"hello": read_task_metrics(row, now)["hello"].values}}
+        )
+        findings = evaluate(rule, snapshot, OpenAlerts(), lambda _rule, _subjects: {})
+        return any(finding.is_met for finding in findings)
+
+    collector.count(now, runs[:1000], is_last=False)
+    assert is_met()
+    collector.count(now, runs[1000:])
+    assert not is_met()
+
+
 def test_the_clock_of_a_worker_does_not_move_its_runs(row: Cluster) -> None:
     collector = Collector(row)
     collector.count(START + 9, [run(ended_at=1.0), run(ended_at=START + 9000.0)])

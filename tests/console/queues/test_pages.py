@@ -134,6 +134,11 @@ def test_ten_thousand_queues_render_quickly(
         )
 
 
+def test_the_diagnosis_cannot_move_the_metrics(viewer: Client) -> None:
+    html = get_html(viewer, "queue", "/", "hello")
+    assert html.index('id="queue-stats"') < html.index('id="diagnosis"')
+
+
 def test_consumer_page_identifies_stuck_consumers(viewer: Client, fake: FakeCluster) -> None:
     client = connection(1)
     fake.clients().add(

@@ -25,6 +25,7 @@ from brokers.domain.types import Queue
 from brokers.features.celery_tasks.messages import (
     IDENTITY_BYTES,
     PAGE_SIZE,
+    Place,
     TaskMessage,
     find_by_task_id,
     parse_messages,
@@ -177,23 +178,38 @@ class RevokeTasks(MessageOperation[RevokeTasksParameters, RevokeTasksResult]):
         )
 
 
-def find_revocation(row: models.Cluster, vhost: str, task: Task) -> models.Operation | None:
-    """Return the newest operation that has told the workers to discard ``task``."""
-    places = {attempt.message.place for attempt in task.attempts}
-    # An earlier queue with the same name had the same positions.
-    sent_at = datetime.fromtimestamp(task.attempts[0].message.published_at, UTC)
+def find_revocations(row: models.Cluster, vhost: str, tasks: Iterable[Task]) -> dict[Place, models.Operation]:
+    """Return the newest revocation of each unfinished task that has one, by the task's place."""
+    by_place = {
+        attempt.message.place: task
+        for task in tasks
+        if task.state not in ENDED_STATES
+        for attempt in task.attempts
+    }
+    if not by_place:
+        return {}
     operations = row.operations.filter(
         kind__in=models.Operation.kinds_of(RevokeTasks.name),
-        target__in={queue_name(vhost, place.queue) for place in places},
+        target__in={queue_name(vhost, place.queue) for place in by_place},
         state__in=(models.Operation.State.DONE, models.Operation.State.PARTIAL),
-        created__gte=sent_at,
+        created__gte=min(map(_first_sent_at, by_place.values())),
     )
+    revocations: dict[Place, models.Operation] = {}
     for operation in operations[:MAX_SEARCHED_REVOCATIONS]:
         params = RevokeTasksParameters.load(operation.params)
-        positions = {place.position for place in places if place.queue == params.name}
-        if params.vhost == vhost and not positions.isdisjoint(params.positions or ()):
-            return operation
-    return None
+        if params.vhost != vhost:
+            continue
+        positions = set(params.positions or ())
+        for place, task in by_place.items():
+            is_selected = place.queue == params.name and place.position in positions
+            # An earlier queue with the same name had the same positions.
+            if is_selected and operation.created >= _first_sent_at(task):
+                revocations.setdefault(task.place, operation)
+    return revocations
+
+
+def _first_sent_at(task: Task) -> datetime:
+    return datetime.fromtimestamp(task.attempts[0].message.published_at, UTC)
 
 
 def _is_held(message: TaskMessage) -> bool:

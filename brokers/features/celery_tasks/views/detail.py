@@ -14,11 +14,11 @@ from django.utils.translation import gettext_lazy, pgettext_lazy
 from brokers.features.celery_tasks.arguments import Arguments, read_arguments
 from brokers.features.celery_tasks.live_reader import open_reader
 from brokers.features.celery_tasks.messages import Place
-from brokers.features.celery_tasks.operations.revoke import find_revocation
+from brokers.features.celery_tasks.operations.revoke import find_revocations
 from brokers.features.celery_tasks.outcomes import Outcome
 from brokers.features.celery_tasks.reader import TaskReader
 from brokers.features.celery_tasks.statistics import EventGap, load_statistics
-from brokers.features.celery_tasks.tasks import ENDED_STATES, Task, TaskState
+from brokers.features.celery_tasks.tasks import Task, TaskState
 from brokers.features.celery_tasks.views.labels import REASON_TEXTS, STATE_STYLES, StateLabel, label_state
 from brokers.features.celery_tasks.views.timeline import list_attempt_rows
 from brokers.features.celery_tasks.workflow_search import (
@@ -78,7 +78,7 @@ class TaskView(QueueView):
         is_poll = "shown" in request.GET
         workflow = find_workflow(reader, place, MAX_MESSAGES if is_poll else MAX_FIRST_MESSAGES)
         is_partial = not is_poll and workflow is not None and workflow.is_truncated
-        revocation = None if task.state in ENDED_STATES else find_revocation(self.cluster, vhost, task)
+        revocation = find_revocations(self.cluster, vhost, [task]).get(task.place)
         version = _hash_states([task, *others], workflow, revocation)
         if request.GET.get("shown") == version:
             return HttpResponse(

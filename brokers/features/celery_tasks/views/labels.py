@@ -45,7 +45,9 @@ REASON_TEXTS: Final[Mapping[Reason, Label]] = {
     "too_many": gettext_lazy("Too many tasks were open for the collector to track this one."),
     "not_followed": gettext_lazy("The console does not follow the task events of this virtual host."),
     "behind": gettext_lazy("The collector has not read the recent events."),
-    "no_events": gettext_lazy("No worker has reported this task."),
+    "no_events": gettext_lazy(
+        "No worker has reported this task. It may have run before the console followed the task events."
+    ),
     "not_reported": gettext_lazy(
         "No worker has reported this task, and RabbitMQ does not report deliveries."
     ),

@@ -30,6 +30,8 @@ from brokers.features.celery_tasks.listing import (
     TaskList,
 )
 from brokers.features.celery_tasks.live_reader import open_reader
+from brokers.features.celery_tasks.messages import Place
+from brokers.features.celery_tasks.operations.revoke import find_revocations
 from brokers.features.celery_tasks.outcomes import Outcome
 from brokers.features.celery_tasks.overview import describe_coverage
 from brokers.features.celery_tasks.reader import TaskReader, mask_text
@@ -224,9 +226,13 @@ class TaskListView(MessageBrowserView):
 
     def _build_rows(self, scan: TaskList, key: QueueKey, hits: list[Hit]) -> dict[Hit, Row]:
         entries = scan.read_entries(key, hits)
-        return {hit: self._build_row(entry) | {"at": hit.at_ms / 1000} for hit, entry in entries.items()}
+        tasks = [entry for entry in entries.values() if isinstance(entry, Task)]
+        revoked = find_revocations(self.cluster, self.vhost, tasks)
+        return {
+            hit: self._build_row(entry, revoked) | {"at": hit.at_ms / 1000} for hit, entry in entries.items()
+        }
 
-    def _build_row(self, entry: Entry) -> Row:
+    def _build_row(self, entry: Entry, revoked: Collection[Place]) -> Row:
         """Return the context of ``celery_tasks/list/_row.html``."""
         outcome = entry if isinstance(entry, Outcome) else entry.last.outcome
         traceback = outcome.traceback if outcome else ""
@@ -247,6 +253,7 @@ class TaskListView(MessageBrowserView):
             "queue": entry.queue,
             "worker": entry.last.worker,
             "url": reverse("task", args=(self.cluster.slug, self.vhost, *entry.place)),
+            "is_revocation_pending": entry.place in revoked,
             "pick": _encode_pick(entry),
         }
 
