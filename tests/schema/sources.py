@@ -24,7 +24,7 @@ from brokers.embedded.engine.management.reading.snapshot import NewerCriteria
 from brokers.embedded.engine.node.cluster.notices import StatisticsReport
 from brokers.embedded.engine.node.cluster.rpc import Call, Reply
 
-RELEASED_FORMAT: Final = 18
+RELEASED_FORMAT: Final = 19
 """The newest format of the last release, or 0 before the first. Nothing up to this format can change."""
 
 ROOT_TYPES: Final[tuple[object, ...]] = (

@@ -12,7 +12,7 @@ import fcntl
 import os
 from pathlib import Path
 
-RELEASE = "1.0.0"
+RELEASE = "1.1.0"
 """The release's version number, which is defined only here. The package build reads it too."""
 
 ENGINE_VARIABLE = "MQCONSOLE_ENGINE"
