@@ -61,9 +61,10 @@ def record_events(
     now = timezone.now()
     cutoff = now - MAX_EVENT_AGE
     recorded = set(cluster.events.filter(started__gte=cutoff).values_list("vhost", "subject", "started"))
+    listed = (action for action in actions if action.omitted is None and not action.is_summarized)
     candidates = [
         *_failover_events(cluster, queues, cutoff, outages),
-        *(_client_event(cluster, action) for action in actions if action.omitted is None),
+        *(_client_event(cluster, action) for action in listed),
         *(_refusal_event(cluster, row) for row in refusals if row.reason != "probe"),
     ]
     Event.objects.bulk_create(

@@ -313,7 +313,11 @@ def test_events_are_scoped_by_queue_and_not_by_display_name(row: Cluster, limite
     RoleLimit.objects.update(vhosts="a", queues="*")
     keys = [("a", "b"), ("a", "b: c\0"), ("/", "a: b"), ("a: b", "c\0")]
     action = {"at": time.time(), "resource": "queue", "act": "purged", "user": "u", "peer": "", "messages": 0}
-    record_events(row, (), [Mock(vhost=vhost, queue=name, omitted=None, **action) for vhost, name in keys])
+    record_events(
+        row,
+        (),
+        [Mock(vhost=vhost, queue=name, omitted=None, is_summarized=False, **action) for vhost, name in keys],
+    )
     ambiguous = row.events.create(subject="a: b")
     assert sorted(Event.objects.visible_to(limited_user).values_list("vhost", "queue")) == keys[:2]
     assert ambiguous in Event.objects.visible_in(row).about(("a", "b"))

@@ -81,6 +81,12 @@ def test_a_summary_is_one_event_that_grows(row: Cluster) -> None:
     )
 
 
+def test_a_summarized_action_has_no_event(row: Cluster) -> None:
+    action = ClientAction(time.time(), "consumes", "/", "jobs", "app", "", is_summarized=True)
+    events.record_events(row, (), [action])
+    assert not Event.objects.exists()
+
+
 def test_a_refusal_that_keeps_restarting_is_selected_once_per_interval() -> None:
     episodes = events.RefusalEpisodes()
     refusal = Refusal("app", "/", "not_found", "queue", "job")

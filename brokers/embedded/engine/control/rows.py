@@ -1028,6 +1028,8 @@ class ClientAction:
     """The name of the changed resource."""
     omitted: OmittedActions | None = None
     """Set if this row is a summary, which grows until its hour ends. The other fields describe its first action."""
+    is_summarized: bool = False
+    """True if the action exceeded its quota. A summary counts it, so it gets no event of its own."""
 
 
 REFUSAL_BURST_S: Final = 10

@@ -13,10 +13,11 @@ from brokers.embedded.engine.control.rows import ClientAction, OmittedActions
 from brokers.embedded.engine.core.metadata import events
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
 from brokers.embedded.engine.management.api_changes import RecordedCalls
+from brokers.embedded.engine.node.listeners import action_log
 from brokers.embedded.engine.node.listeners.action_log import (
     APPLICATION_QUOTA,
+    DESTRUCTIVE_QUOTA,
     MAX_ROWS,
-    MESSAGE_LOSS_QUOTA,
     OWNER_QUOTA,
     QUOTA_PERIOD_S,
     ActionLog,
@@ -68,22 +69,41 @@ def test_new_connection_names_do_not_renew_the_quota() -> None:
 
 
 def test_the_summary_counts_the_removed_messages() -> None:
-    log = churn(MESSAGE_LOSS_QUOTA + 2, replace(CHURN, messages=3))
+    log = churn(DESTRUCTIVE_QUOTA + 2, replace(CHURN, messages=3))
     assert log.since(0)[-1].omitted == OmittedActions(count=2, messages=6, last_at=CHURN.at)
 
 
-def test_a_full_log_drops_the_rows_of_the_largest_owner() -> None:
+def test_a_full_log_drops_the_rows_of_the_largest_owner(monkeypatch: pytest.MonkeyPatch) -> None:
     log = ActionLog()
     quiet = replace(CHURN, user="ada")
     log.append(quiet)
+    monkeypatch.setattr(action_log, "DESTRUCTIVE_QUOTA", 2 * MAX_ROWS)
     for _ in range(2 * MAX_ROWS):
-        log.append(CHURN, is_exempt=True)
+        log.append(CHURN, is_long_lived=True)
     assert len(log.since(0)) <= MAX_ROWS
     assert log.since(0)[0] == quiet
 
 
+def test_deletions_of_long_lived_queues_are_bounded_too() -> None:
+    log = ActionLog()
+    for _ in range(DESTRUCTIVE_QUOTA + 5):
+        log.append(CHURN, is_long_lived=True)
+    *listed, summary = log.since(0)
+    assert len(listed) == DESTRUCTIVE_QUOTA
+    assert summary.omitted == OmittedActions(count=5, messages=0, last_at=CHURN.at)
+
+
+def test_a_consumer_above_the_quota_is_still_reported() -> None:
+    activity = ClientActivity(Mock(return_value=0.0))
+    connection = Mock(vhost="/", user="app", peer="a:1", client_properties={})
+    for group in range(APPLICATION_QUOTA + 1):
+        activity.record("consumes", connection, QueueInfo("/", f"jobs-{group}", True, False, None, {}, group))
+    summarized = [row.queue for row in activity.since(0) if row.is_summarized]
+    assert summarized == [f"jobs-{APPLICATION_QUOTA}"]
+
+
 @pytest.mark.parametrize("is_api", [False, True])
-def test_the_deletion_of_a_long_lived_queue_is_always_listed(is_api: bool) -> None:
+def test_churn_does_not_hide_the_deletion_of_a_long_lived_queue(is_api: bool) -> None:
     clock = Mock(return_value=0.0)
     activity = ClientActivity(clock)
     metadata = Mock(generation=0)

@@ -16,8 +16,8 @@ QUOTA_PERIOD_S: Final = 3600
 OWNER_QUOTA: Final = 300
 APPLICATION_QUOTA: Final = 100
 """The part of ``OWNER_QUOTA`` for one host and connection name, because applications often share a user."""
-MESSAGE_LOSS_QUOTA: Final = 1000
-"""Replaces both quotas for deletions and purges that removed messages."""
+DESTRUCTIVE_QUOTA: Final = 1000
+"""Replaces both quotas for actions that removed messages, and separately for deletions of long-lived queues."""
 MAX_QUOTAS: Final = 4096
 MAX_ROWS: Final = 8000
 RETENTION_S: Final = 900.0
@@ -30,6 +30,7 @@ class _QuotaKey(NamedTuple):
     act: str
     resource: str
     has_removed_messages: bool
+    is_long_lived: bool
 
 
 @dataclass(slots=True)
@@ -47,15 +48,16 @@ class ActionLog:
         self._rows: deque[ClientAction] = deque()
         self._usage: dict[_QuotaKey, _Usage] = {}
 
-    def append(self, row: ClientAction, *, is_exempt: bool = False) -> None:
-        """Record an action. One that ``is_exempt`` is always listed, and uses no quota."""
-        if not is_exempt and not self._charge(row):
-            return
+    def append(self, row: ClientAction, *, is_long_lived: bool = False) -> bool:
+        """Record an action, and return whether it is listed. ``is_long_lived`` describes a deleted queue."""
+        if not self._charge(row, is_long_lived):
+            return False
         while self._rows and abs(row.at - self._rows[0].at) > RETENTION_S:
             self._rows.popleft()
         self._rows.append(row)
         if len(self._rows) > MAX_ROWS:
             self._trim_largest_owners()
+        return True
 
     def since(self, at: float) -> list[ClientAction]:
         """Return the actions, and the summaries that have grown, at or after the Unix time ``at``."""
@@ -65,12 +67,12 @@ class ActionLog:
             *(row for row in summaries if row and row.omitted and row.omitted.last_at >= at),
         ]
 
-    def _charge(self, row: ClientAction) -> bool:
+    def _charge(self, row: ClientAction, is_long_lived: bool) -> bool:
         """Count ``row`` toward its quota and return True, or else add it to the summary."""
-        usage = self._find_usage(row)
+        usage = self._find_usage(row, is_long_lived)
         application = hash((row.peer.rpartition(":")[0], row.name))
-        if row.messages:
-            has_room = usage.total < MESSAGE_LOSS_QUOTA
+        if row.messages or is_long_lived:
+            has_room = usage.total < DESTRUCTIVE_QUOTA
         else:
             has_room = usage.total < OWNER_QUOTA and usage.applications[application] < APPLICATION_QUOTA
         if has_room:
@@ -85,9 +87,9 @@ class ActionLog:
         usage.summary = replace(first, omitted=omitted)
         return False
 
-    def _find_usage(self, row: ClientAction) -> _Usage:
+    def _find_usage(self, row: ClientAction, is_long_lived: bool) -> _Usage:
         period = int(row.at // QUOTA_PERIOD_S)
-        key = _QuotaKey(period, row.vhost, row.user, row.act, row.resource, bool(row.messages))
+        key = _QuotaKey(period, row.vhost, row.user, row.act, row.resource, bool(row.messages), is_long_lived)
         if key not in self._usage:
             # The previous period remains, because the console may not have collected its final summaries.
             while self._usage:

@@ -26,7 +26,7 @@ from brokers.embedded.engine.safe_log import escape_field
 MAX_ENTRIES: Final = 500
 """Number of actions remembered for deduplication, separately for queue actions and consumer actions."""
 LONG_LIVED_AFTER_S: Final = 600.0
-"""The deletion of an older queue is not churn. The topology's share of the memory bounds the rate of those."""
+"""The deletion of an older queue has its own quota, so that the churn of short-lived queues does not hide it."""
 CREATION_SAMPLE_INTERVAL_S: Final = 60.0
 MAX_NAME_CHARS: Final = 255
 DEDUPLICATION_WINDOW_S: Final = 60.0
@@ -134,17 +134,19 @@ class ClientActivity:
 
     def since(self, at: float) -> list[ClientAction]:
         """Return the actions and the changes through the HTTP API at or after ``at`` (Unix time in seconds)."""
-        return self._log.since(at)
+        # The console names a deployment as the cause of a problem by its new consumers, also above the quota.
+        consumers = (row for row in self._consumers.values() if row.is_summarized and row.at >= at)
+        return [*self._log.since(at), *consumers]
 
     def record_api_change(self, row: ClientAction, queue: QueueInfo | None = None) -> None:
         """Record a change with the current time. ``queue`` is the queue that it has deleted, if any."""
         self._append(replace(row, at=round(self._clock() / 1000, 3)), queue)
 
-    def _append(self, row: ClientAction, queue: QueueInfo | None) -> None:
-        is_exempt = False
+    def _append(self, row: ClientAction, queue: QueueInfo | None) -> bool:
+        is_long_lived = False
         if queue is not None and row.act == "deleted" and (queue.durable or row.messages):
-            is_exempt = self._is_long_lived(queue, row.at)
-        self._log.append(row, is_exempt=is_exempt)
+            is_long_lived = self._is_long_lived(queue, row.at)
+        return self._log.append(row, is_long_lived=is_long_lived)
 
     def _sample_creation(self, queue: QueueInfo) -> None:
         now = self._clock() / 1000
@@ -247,7 +249,7 @@ class ClientActivity:
         if previous is not None and 0 <= at - previous.at < DEDUPLICATION_WINDOW_S:
             return
         name = connection.client_properties.get("connection_name")
-        entries[key] = ClientAction(
+        row = ClientAction(
             at=round(at, 3),
             act=action,
             vhost=connection.vhost,
@@ -259,7 +261,8 @@ class ClientActivity:
             resource=resource,
             target=target,
         )
-        self._append(entries[key], queue)
+        is_listed = self._append(row, queue)
+        entries[key] = row if is_listed else replace(row, is_summarized=True)
         entries.move_to_end(key)
         if len(entries) > MAX_ENTRIES:
             entries.popitem(last=False)
