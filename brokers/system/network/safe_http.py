@@ -137,7 +137,9 @@ def _advise(addresses: Sequence[str], allowlist: Allowlist) -> str:
 
 def can_be_allowlisted(address: Address) -> bool:
     """Return whether ``address`` is a private or loopback address, and not that of a cloud metadata service."""
-    inner = _embedded_ipv4(address)
+    # Only a mapped address certainly reaches its IPv4 address. A translator can read other bits (RFC 6052).
+    mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
+    inner = mapped or address
     is_private = any(inner in network for network in PRIVATE_NETWORKS)
     return is_private and not any(inner in network for network in METADATA_NETWORKS)
 

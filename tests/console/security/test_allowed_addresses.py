@@ -119,6 +119,12 @@ def test_only_the_variable_admits_metadata_services(address: str, settings: Any)
     assert safe_http.is_allowed(ip_address(address))
 
 
+def test_a_translated_address_is_not_allowed_by_its_last_bits() -> None:
+    # With a /48 prefix, this is 169.254.169.254. With a /96 prefix, it is 10.1.2.3.
+    assert not safe_http.is_allowed(ip_address("64:ff9b:1:a9fe:a9:fe00:a01:203"), ["10.1.2.3"])
+    assert safe_http.is_allowed(ip_address("::ffff:10.1.2.3"), ["10.1.2.3"])
+
+
 def test_every_address_of_a_host_must_be_allowed() -> None:
     resolver = resolver_for("10.1.2.3", "10.1.2.4", "10.1.2.5")
     with pytest.raises(safe_http.AddressRefused, match=r"add 10\.1\.2\.4 and 10\.1\.2\.5 under"):
