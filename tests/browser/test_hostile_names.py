@@ -104,6 +104,17 @@ def test_names_are_never_executed(console: Console, chromium: Browser) -> None:
         context.close()
 
 
+def test_a_confirmed_external_link_is_not_taken_for_the_consoles_own(console: Console, page: Page) -> None:
+    sign_in(page, console, "admin")
+    url = f"{console.url}{reverse('definitions', args=['local'])}"
+    page.goto("about:blank")
+    page.set_content(f'<a href="{url}">Another site</a>')
+    page.get_by_role("link").click()
+    with page.expect_request(url) as confirmed, page.expect_download():
+        page.get_by_role("link", name="Open link").click()
+    assert confirmed.value.headers["referer"] == f"{console.url}/"
+
+
 def test_a_link_to_a_dialog_inserts_only_the_html_of_a_cluster_page(console: Console, page: Page) -> None:
     queue = f"<b id={MARKER} hx-get=/{MARKER} hx-trigger=load>"
     queue_path = reverse("queue", args=("local", "/", queue))

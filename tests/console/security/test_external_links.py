@@ -65,6 +65,7 @@ def test_a_link_cannot_accept_a_risk(operator: Client, fake: FakeCluster) -> Non
         ("same-site", "http://testserver:81/clusters/local/", True),
         ("none", "", True),  # a link in an email
         ("same-origin", "", True),  # rel="noreferrer", as in a message
+        ("same-origin", "http://testserver/", True),  # "Open this link?"
         ("same-origin", "http://testserver/login/?next=/clusters/local/", True),
         ("same-origin", "http://testserver/another-application/", True),
         ("same-origin", "http://testserver/clusters/local/queues/~2F/orders/pause/?reason=x", True),
