@@ -44,21 +44,16 @@ def _expires_before_messages(behavior: QueueBehavior) -> bool:
 def expiry_risks(cluster: Cluster, sources: Sequence[Queue]) -> Iterator[Effect]:
     """Yield the risk that a source or its copy expires while no process renews it. Raises ``ClusterError``.
 
-    Consumers are no protection, because they use only one side at a time. A destination with a shorter
-    ``x-expires`` than its source is a risk of ``storage``.
+    Consumers are no protection, because they use only one side at a time, and an empty queue can get messages later.
+    A destination with a shorter ``x-expires`` than its source is a risk of ``storage``.
     """
-    used = [
-        queue
-        for queue in sources
-        if queue.message_count.may_be_positive or queue.consumer_count.may_be_positive
-    ]
-    behaviors = cluster.topology().behaviors(used) if used else {}
+    behaviors = cluster.topology().behaviors(sources) if sources else {}
     text = _(
         "%(queue)s: on either side, it is deleted with its messages after %(expires)s ms without consumers, unless "
         "the operation is running. Remove 'expires' first, or accept this risk if no pause or outage of the "
         "console will last that long."
     )
-    for queue in used:
+    for queue in sources:
         behavior = behaviors[queue.key]
         if _expires_before_messages(behavior):
             expires = behavior.settings.expires

@@ -759,7 +759,7 @@ def test_a_policy_is_a_risk_for_the_empty_destination_of_a_shovel_with_a_backlog
     [
         ({"messages": 3, "ready": 3}, {"x-expires": 20_000}, True),
         ({"consumers": 1}, {"x-expires": 20_000}, True),
-        ({}, {"x-expires": 20_000}, False),
+        ({}, {"x-expires": 20_000}, True),
         ({"consumers": 1}, {"x-expires": 20_000, "x-message-ttl": 10_000}, False),
     ],
 )
