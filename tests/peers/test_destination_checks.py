@@ -131,9 +131,9 @@ def test_a_loss_that_the_preflight_misses_is_reported(
     shop.adapter.administration().set_policy(policy)
     if kind == "redrive":
         shop.fill([], **{"x-queue-type": "quorum"})
-        operation = runner.plan_and_confirm(
-            OPERATION_TYPES[kind], shop.row, redrive_params(shop, [b"x"] * 100)
-        )
+        # Any drop-head limit is a risk, because later messages can push the redriven ones out.
+        params = redrive_params(shop, [b"x"] * 100) | {"accept_risks": ["loss"]}
+        operation = runner.plan_and_confirm(OPERATION_TYPES[kind], shop.row, params)
     else:
         source = shop if kind == "convert-to-quorum" else embedded
         source.fill([None] * 100, **{"x-message-ttl": DAY_MS})
