@@ -74,7 +74,8 @@ def list_deletions(cluster: Cluster, search: str = "") -> DeletionList:
     if cluster.archives.filter(enabled=True).exists():
         refresh(cluster)  # A deletion may be newer than the collector's last poll.
     archived = list(cluster.deleted_queues().filter(name__icontains=search)[:MAX_RECORDS_READ])
-    events = _deletions_by_clients(cluster, search)
+    saved = _usable_backup_queues(cluster).filter(name__icontains=search)
+    events = _deletions_by_clients(cluster, search, saved)
     sources = (
         [((row.vhost, row.name), row.deleted) for row in archived],
         _deletions_by_console(cluster, search),
@@ -84,7 +85,6 @@ def list_deletions(cluster: Cluster, search: str = "") -> DeletionList:
     for source in sources:
         for key, at in source:
             deleted_at[key] = max(at, deleted_at.get(key, at))
-    saved = _usable_backup_queues(cluster).filter(name__icontains=search)
     missing = _missing_queues(saved, existing)
     points: dict[QueueKey, list[RestorePoint]] = {key: [] for key in (*deleted_at, *missing)}
     for row in archived:
@@ -106,7 +106,7 @@ def list_deletions(cluster: Cluster, search: str = "") -> DeletionList:
     others = [row for row in rows if row.point is None and not Queue(row.vhost, row.name).is_helper]
     others.sort(key=_sort_time, reverse=True)
     listed = sorted([*restorable, *others[:MAX_UNRESTORABLE_LISTED]], key=_sort_time, reverse=True)
-    is_truncated = any(len(source) == MAX_RECORDS_READ for source in (*sources, missing))
+    is_truncated = any(len(source) >= MAX_RECORDS_READ for source in (*sources, missing))
     return DeletionList(listed, has_more=is_truncated or len(others) > MAX_UNRESTORABLE_LISTED)
 
 
@@ -149,7 +149,10 @@ def _is_restored_by(row: Deletion, operation: Operation) -> bool:
     if params.get("prefix") or params.get("names"):
         return False  # The messages may have gone to a queue with another name.
     queues = params.get("queues")
-    return queues is None or [row.vhost, row.name] in queues
+    if queues is not None:
+        return [row.vhost, row.name] in queues
+    restored = BackupQueue.objects.filter(backup__cluster=operation.cluster_id, backup__name=params["backup"])
+    return restored.filter(vhost=row.vhost, name=row.name, delayed=False).exists()
 
 
 def _sort_time(row: Deletion) -> datetime:
@@ -172,15 +175,18 @@ def _deletions_by_console(cluster: Cluster, search: str) -> list[tuple[QueueKey,
     return deletions[:MAX_RECORDS_READ]
 
 
-def _deletions_by_clients(cluster: Cluster, search: str) -> list[Event]:
+def _deletions_by_clients(cluster: Cluster, search: str, saved: QuerySet[BackupQueue]) -> list[Event]:
+    """Return the latest deletions, newest first for each name. Churn does not displace those of ``saved`` queues."""
     # An event has no column for the action, but its text is stored with the message ID.
     message = CLIENT_ACTION_TEXTS["deleted"]
     events = Event.objects.visible_in(cluster).filter(
         severity=Event.Severity.WARNING, text__contains=message, queue__icontains=search
     )
+    is_saved = Q(queue__in=saved.values("name"))
     return [
         event
-        for event in events.exclude(queue="")[:MAX_RECORDS_READ]
+        for condition in (is_saved, ~is_saved)
+        for event in events.filter(condition).exclude(queue="")[:MAX_RECORDS_READ]
         if describes(event.text, "deleted")  # A refusal quotes the deletion that has caused it.
     ]
 

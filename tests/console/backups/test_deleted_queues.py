@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from brokers.adapters.interfaces.clients import ClientAction
 from brokers.domain.errors import ClusterUnavailable
-from brokers.features.backups import schedule
+from brokers.features.backups import deleted_queues, schedule
 from brokers.features.backups.deleted_queues import MAX_UNRESTORABLE_LISTED, Deletion
 from brokers.features.backups.views import pages
 from brokers.models import Archive, Backup, Cluster, Operation, RoleLimit
@@ -104,6 +104,7 @@ def test_the_list_shows_how_many_messages_were_deleted(row: Cluster, operator: C
         ("restore-queue", {"vhost": "/", "name": "orders"}, "failed", False),
         ("restore", {"queues": [["/", "orders"]]}, "done", True),
         ("restore", {"queues": None}, "done", True),
+        ("restore", {"queues": None, "backup": "without-orders"}, "done", False),
         ("restore", {"queues": []}, "done", False),
         ("restore", {"queues": None, "prefix": "old."}, "done", False),
     ],
@@ -112,7 +113,7 @@ def test_a_restored_queue_is_marked_until_its_next_deletion(
     row: Cluster, backup: Backup, operator: Client, kind: str, params: Any, state: str, is_restored: bool
 ) -> None:
     record_deletion(row, "orders")
-    row.operations.create(kind=kind, params=params, state=state)
+    row.operations.create(kind=kind, params={"backup": backup.name, **params}, state=state)
     assert ("already restored" in operator.get(URL).text) == is_restored
     record_deletion(row, "orders")
     assert listed(operator)["orders"].restored_by is None
@@ -125,6 +126,16 @@ def test_temporary_queues_do_not_hide_a_restorable_queue(
     for number in range(MAX_UNRESTORABLE_LISTED + 1):
         record_deletion(row, f"reply-{number}")
     assert list(listed(operator))[MAX_UNRESTORABLE_LISTED:] == ["orders"]
+
+
+def test_churn_does_not_hide_a_saved_queue_that_exists_again(
+    row: Cluster, backup: Backup, operator: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deleted_queues, "MAX_RECORDS_READ", 2)
+    record_client_action(row, "orders")
+    for number in range(3):
+        record_client_action(row, f"job-{number}")
+    assert listed(operator)["orders"].point is not None
 
 
 def test_an_unreachable_cluster_has_no_missing_queues(
@@ -172,7 +183,9 @@ def test_the_selected_queue_is_shown_in_a_long_list(
     monkeypatch.setattr(pages, "MAX_QUEUES_SHOWN", 1)
     number = max(backup.queues.values_list("number", flat=True))
     url = f"/clusters/local/backups/of/{backup.name}/restore/?scope=some&queues={number}"
-    assert f'name="queues" value="{number}" checked' in operator.get(url).text
+    html = operator.get(url).text
+    assert f'name="queues" value="{number}" checked' in html
+    assert "not listed or selected" in html
 
 
 @pytest.mark.parametrize(("messages", "has_warning"), [(0, False), (1, True), (None, True)])

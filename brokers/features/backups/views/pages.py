@@ -239,6 +239,7 @@ class RestoreView(BackupOperationView):
             "form": restore_form,
             "selected_queues": selected_numbers,
             "queues": queues,
+            "unlisted_count": len(rows) - len(queues),
             "histories": any(row.time_index for row in restore_form.rows.values()),
         }
 
