@@ -176,7 +176,7 @@ def _deletions_by_console(cluster: Cluster, search: str) -> list[tuple[QueueKey,
 
 
 def _deletions_by_clients(cluster: Cluster, search: str, saved: QuerySet[BackupQueue]) -> list[Event]:
-    """Return the latest deletions, newest first for each name. Churn does not displace those of ``saved`` queues."""
+    """Return the latest deletions, newest first for each name. Churn cannot displace those of ``saved``."""
     # An event has no column for the action, but its text is stored with the message ID.
     message = CLIENT_ACTION_TEXTS["deleted"]
     events = Event.objects.visible_in(cluster).filter(

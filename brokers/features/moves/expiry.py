@@ -44,7 +44,7 @@ def _expires_before_messages(behavior: QueueBehavior) -> bool:
 def expiry_risks(cluster: Cluster, sources: Sequence[Queue]) -> Iterator[Effect]:
     """Yield the risk that a source or its copy expires while no process renews it. Raises ``ClusterError``.
 
-    Consumers are no protection, because they use only one side at a time, and an empty queue can get messages later.
+    Consumers are no protection, because they use only one side at a time. An empty queue can get messages later.
     A destination with a shorter ``x-expires`` than its source is a risk of ``storage``.
     """
     behaviors = cluster.topology().behaviors(sources) if sources else {}

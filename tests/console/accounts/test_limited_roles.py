@@ -22,6 +22,7 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
+from brokers.adapters.interfaces.clients import ClientAction
 from brokers.domain.refusals import Refusal
 from brokers.features.dead_letters.operations import Redrive
 from brokers.features.messages.operations.publish import PublishMessage
@@ -312,12 +313,7 @@ def test_no_page_or_operation_reaches_the_task_event_queue(
 def test_events_are_scoped_by_queue_and_not_by_display_name(row: Cluster, limited_user: User) -> None:
     RoleLimit.objects.update(vhosts="a", queues="*")
     keys = [("a", "b"), ("a", "b: c\0"), ("/", "a: b"), ("a: b", "c\0")]
-    action = {"at": time.time(), "resource": "queue", "act": "purged", "user": "u", "peer": "", "messages": 0}
-    record_events(
-        row,
-        (),
-        [Mock(vhost=vhost, queue=name, omitted=None, is_summarized=False, **action) for vhost, name in keys],
-    )
+    record_events(row, (), [ClientAction(time.time(), "purged", *key, "u", "", messages=0) for key in keys])
     ambiguous = row.events.create(subject="a: b")
     assert sorted(Event.objects.visible_to(limited_user).values_list("vhost", "queue")) == keys[:2]
     assert ambiguous in Event.objects.visible_in(row).about(("a", "b"))

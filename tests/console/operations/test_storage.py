@@ -48,6 +48,7 @@ RETRY: Final = MessageStorage(ttl=5, dead_letters=SAFE)
         (SAFE, MessageStorage(ttl=5), {"is_return": True}, ["message-ttl=5"]),
         (SAFE, replace(RETRY, dead_letters=IN_MEMORY), {"is_return": True}, ["message-ttl=5/memory"]),
         (SAFE, replace(RETRY, dead_letters=RETRY), {"is_return": True}, []),
+        (MessageStorage(ttl=5), replace(RETRY, dead_letters=IN_MEMORY), {}, []),
         (RETRY, MessageStorage(ttl=9), {}, ["dead-letter-exchange"]),
         (MessageStorage(dead_letters=SAFE), SAFE, {}, []),
         (MessageStorage(dead_letters=SAFE), SAFE, {"has_expiration": True}, ["dead-letter-exchange"]),
@@ -113,8 +114,14 @@ def lifetime(storage: MessageStorage) -> float:
     return sum(inf if step.ttl is None else step.ttl for step in visited(storage))
 
 
-def survives_a_restart(storage: MessageStorage) -> bool:
-    return all(step.durability > Durability.MEMORY and not step.is_temporary for step in visited(storage))
+def time_until_at_risk(storage: MessageStorage) -> float:
+    """Return the age at which a message is dropped, or enters a queue that does not survive a restart."""
+    age = 0.0
+    for step in visited(storage):
+        if step.durability is Durability.MEMORY or step.is_temporary:
+            break
+        age += inf if step.ttl is None else step.ttl
+    return age
 
 
 @given(storages(st.sampled_from([None, SAFE])), CHAINS, st.booleans())
@@ -123,7 +130,7 @@ def test_without_a_degradation_a_message_is_not_lost_sooner(
 ) -> None:
     if not StorageChange(before, after, is_return).degradations():
         assert lifetime(after) >= lifetime(before)
-        assert survives_a_restart(after) or not survives_a_restart(before)
+        assert time_until_at_risk(after) >= time_until_at_risk(before)
 
 
 @given(CHAINS, st.booleans(), st.booleans())
