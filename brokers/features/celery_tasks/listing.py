@@ -98,7 +98,8 @@ class TaskFilter:
             is_unresolved=query.get("unresolved", "") not in ("", "0"),
             selection=selection,
         )
-        check_selection(task_filter.select_messages(), ALL_CRITERIA)
+        # This has the most search terms, so every other selection of the filter is valid too.
+        check_selection(task_filter.select_copies(), ALL_CRITERIA)
         return task_filter
 
     def to_query(self) -> list[tuple[str, str]]:

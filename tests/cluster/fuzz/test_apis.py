@@ -62,6 +62,9 @@ EXECUTED_OPERATIONS: Final = {
     "keep-history",
     "pause-queue",
     "resume-queue",
+    "set-due-header",
+    "run-scheduled",
+    "cancel-scheduled",
     "import-messages",
     "set-policy",
     "delete-policy",
@@ -76,6 +79,16 @@ MESSAGE: Final = {
     "routing_key": "key",
     "properties": {"headers": {}},
     "payload": "text",
+    "payload_encoding": "string",
+}
+TASK_QUEUE: Final = "tasks"
+SCHEDULED_TASK: Final = {
+    "routing_key": TASK_QUEUE,
+    "properties": {
+        "content_type": "application/json",
+        "headers": {"task": "shop.send", "id": "task-1", "eta": "2099-01-01T00:00:00+00:00"},
+    },
+    "payload": "[[], {}, {}]",
     "payload_encoding": "string",
 }
 
@@ -194,8 +207,9 @@ def test_rest_api(target: Target, seeds: list[int]) -> None:
         known = create_resources(target)
         for method, template, endpoint in endpoints:
             names = known | {"pk": newest_id(target, template)}
-            required = [item["name"] for item in endpoint["parameters"] if item.get("required")]
-            query = urlencode({name: value for name, value in QUERY_VALUES.items() if name in required})
+            if "{position}" in template:
+                names |= {"name": TASK_QUEUE, "position": 0}
+            query = valid_query(template, endpoint)
             path = f"{template.format(**names)}?{query}".removesuffix("?")
             for body in valid_bodies(random, endpoint, known):
                 case = method, template, (body or {}).get("type")
@@ -229,6 +243,13 @@ def test_rest_api(target: Target, seeds: list[int]) -> None:
     assert reached == expected, expected - reached
 
 
+def valid_query(template: str, endpoint: dict[str, Any]) -> str:
+    if "/schedule" in template:  # It requires one of two optional parameters.
+        return urlencode({"queue": f"shop/{TASK_QUEUE}"})
+    required = [item["name"] for item in endpoint["parameters"] if item.get("required")]
+    return urlencode({name: value for name, value in QUERY_VALUES.items() if name in required})
+
+
 def inline(value: Any, document: dict[str, Any]) -> Any:
     """Replace the references in a part of an OpenAPI document with their targets."""
     match value:
@@ -247,6 +268,9 @@ def create_resources(target: Target) -> dict[str, Any]:
     target.reauthenticate()
     for step in SETUP:
         target.send(target.management, step.method, step.path, step.body)
+    task_queue = {"durable": True, "arguments": {"x-due-header": "eta"}}
+    target.management.put(f"queues/shop/{TASK_QUEUE}", json=task_queue).raise_for_status()
+    target.management.post("exchanges/shop/amq.default/publish", json=SCHEDULED_TASK).raise_for_status()
     target.command("manage", "shell", "-v0", "-c", _CREATE_ALERT)
     upload = target.rest.post("clusters/local/queues/shop/orders/uploads", json=MESSAGE).raise_for_status()
     return {

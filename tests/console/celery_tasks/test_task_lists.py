@@ -445,6 +445,14 @@ def test_a_worker_is_found_by_a_part_of_its_name(
         assert {row["headers"]["id"] for row in copies if is_selected(selection, row)} == set(expected)
 
 
+@pytest.mark.parametrize("criterion", ["name", "worker"])
+def test_a_pattern_that_is_too_long_is_rejected(tasks: Tasks, operator: Client, criterion: str) -> None:
+    tasks.run("web1", "succeeded")
+    response = operator.get(f"{API}/tasks/~2F", {criterion: "x" * 5000}, headers=bearer("operator"))
+    assert response.status_code == 409
+    assert "at most" in response.text
+
+
 def test_a_worker_links_to_its_tasks(tasks: Tasks, operator: Client) -> None:
     tasks.hear("worker-heartbeat", "celery@web1", freq=2)
     tasks.connect(1, "celery@web1", "hello")
