@@ -12,16 +12,33 @@ from pathlib import Path
 from typing import Any, Final
 
 from celery import Celery, Task
+from celery.backends.filesystem import FilesystemBackend
 from celery.exceptions import Ignore
 from kombu import Exchange, Queue
+from kombu.utils.encoding import ensure_bytes
 
 QUEUES: Final = ("celery", "payroll")
 MAX_HANG_S: Final = 600
 
 
+class AtomicFileBackend(FilesystemBackend):
+    """Replaces a result's file at once.
+
+    Celery's own backend writes in place, so two attempts of one task can corrupt it. The next attempt then ends
+    without a final event.
+    """
+
+    def set(self, key: bytes, value: str | bytes) -> None:
+        temporary_path = self._filename(b"%b.%d" % (key, os.getpid()))
+        with open(temporary_path, "wb") as file:
+            file.write(ensure_bytes(value))
+        os.replace(temporary_path, self._filename(key))
+
+
 def create_app(url: str, queue_type: str = "classic", backend: str = "") -> Celery:
     """Return the application. ``celery`` has a direct exchange, and ``payroll`` a topic exchange."""
     application = Celery(broker=url, backend=backend or None, set_as_current=False, fixups=[])
+    application.loader.override_backends = {"file": f"{__name__}:AtomicFileBackend"}
     arguments = {"x-queue-type": queue_type}
     direct = Exchange("celery", "direct" if queue_type == "classic" else "topic")
     application.conf.update(
