@@ -21,7 +21,12 @@ from brokers.embedded.engine import rabbitmq_conf, secret_files
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
 from brokers.embedded.engine.json_log import create_formatter
 from brokers.embedded.engine.management.reading.id_indexer import UPDATE_INTERVAL_S
-from brokers.embedded.engine.node.heap import RECLAIM_INTERVAL_S, HeapReclaimer
+from brokers.embedded.engine.node.heap import (
+    RECLAIM_INTERVAL_S,
+    TRIM_INTERVAL_S,
+    HeapReclaimer,
+    trim_small_heap,
+)
 from brokers.embedded.engine.node_process import Node
 from brokers.embedded.engine.safe_log import RateLimit
 from brokers.embedded.engine.storage.errors import StorageError
@@ -80,6 +85,7 @@ async def serve(config: ClusterConfig, me: NodeConfig) -> int:
         print(f"{me.name} cannot start: {error}", file=sys.stderr)
         return 2
     node.scheduler.periodic_work.append((HeapReclaimer().reclaim, RECLAIM_INTERVAL_S))
+    node.scheduler.periodic_work.append((trim_small_heap, TRIM_INTERVAL_S))
     node.scheduler.periodic_work.append((node.id_indexer.update, UPDATE_INTERVAL_S))
     maintenance: asyncio.Task[None] | None = None
     try:

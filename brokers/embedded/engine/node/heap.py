@@ -9,6 +9,8 @@ from typing import Final
 from brokers.system.allocator import trim_heap
 
 RECLAIM_INTERVAL_S: Final = 60.0
+TRIM_INTERVAL_S: Final = 10.0
+"""Large messages leave freed pages behind at a rate of megabytes per minute, and releasing them is cheap."""
 MIN_GROWTH_BLOCKS: Final = 5_000
 MAX_HEAP_BLOCKS: Final = 750_000
 """A collection blocks the event loop in proportion to the heap. An idle node has about 250,000 blocks."""
@@ -34,4 +36,9 @@ class HeapReclaimer:
             gc.collect()
             self._fewest_blocks = sys.getallocatedblocks()
         self._fewest_blocks = min(self._fewest_blocks, blocks)
+
+
+async def trim_small_heap() -> None:
+    """Release the free pages of a small node. As with a collection, a large heap is left to the memory alarm."""
+    if sys.getallocatedblocks() <= MAX_HEAP_BLOCKS:
         trim_heap()
