@@ -54,6 +54,8 @@ class DemoGuide:
     is_started: bool
     backup_name: str
     """Empty if the demo's backup does not exist."""
+    invoices_number: int | None
+    """The number that selects the invoices queue in that backup, or None if the backup does not exist."""
     redrive: Operation | None
     task_retry: Operation | None
     drill: Operation | None
@@ -70,9 +72,12 @@ def demo_guide(cluster: Cluster) -> DemoGuide | None:
     if demo is None:
         return None
     completed = cluster.operations.filter(state=Operation.State.DONE, created__gte=demo.created)
+    backup = demo.backup
+    invoices = None if backup is None else backup.queues.filter(name=shop.INVOICES).first()
     return DemoGuide(
         is_started=demo.started is not None,
-        backup_name="" if demo.backup is None else demo.backup_name,
+        backup_name="" if backup is None else demo.backup_name,
+        invoices_number=None if invoices is None else invoices.number,
         redrive=completed.filter(kind__in=Operation.kinds_of(Redrive.name), params__vhost=shop.VHOST).first(),
         task_retry=completed.filter(
             kind__in=Operation.kinds_of(RetryTasks.name), params__vhost=shop.VHOST
