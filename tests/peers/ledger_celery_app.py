@@ -28,11 +28,12 @@ class AtomicFileBackend(FilesystemBackend):
     without a final event.
     """
 
-    def set(self, key: bytes, value: str | bytes) -> None:
-        temporary_path = self._filename(b"%b.%d" % (key, os.getpid()))
+    def set(self, key: bytes, value: str | bytes) -> None:  # type: ignore[override]  # this backend's keys are bytes
+        path = self._filename(key)  # type: ignore[attr-defined]  # the stubs omit it
+        temporary_path = b"%b.%d" % (path, os.getpid())
         with open(temporary_path, "wb") as file:
             file.write(ensure_bytes(value))
-        os.replace(temporary_path, self._filename(key))
+        os.replace(temporary_path, path)
 
 
 def create_app(url: str, queue_type: str = "classic", backend: str = "") -> Celery:
