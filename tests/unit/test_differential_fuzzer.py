@@ -50,3 +50,14 @@ def test_two_deliberate_differences_hide_no_other() -> None:
     )
     for ours in (observe((1, 0)), observe((0, 2)), observe((0, 0), b"other"), observe((0, 0), other=1)):
         assert explain(Mismatch([QUORUM_QUEUE], ours, theirs)) is None
+
+
+def test_only_an_older_message_explains_another_redelivery() -> None:
+    def redeliver(body: bytes, count: int = 1) -> Observation:
+        properties = BasicProperties(headers={"x-delivery-count": count})
+        return Observation({1: [Message(m.BasicGetEmpty(), properties, body)]})
+
+    theirs = redeliver(b"10")
+    assert explain(Mismatch([QUORUM_QUEUE], redeliver(b"9", count=2), theirs)) == "quorum-requeue-order"
+    for ours in (redeliver(b"11"), redeliver(b"10", count=2), redeliver(b"9", count=0), Observation()):
+        assert explain(Mismatch([QUORUM_QUEUE], ours, theirs)) is None

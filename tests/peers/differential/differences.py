@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
+from typing import TypeGuard
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
@@ -176,6 +177,38 @@ def _reset_delivery_count_of_dead_letters(mismatch: Mismatch) -> Observation:
     return _adjust_dead_letters(mismatch, as_first_delivery)
 
 
+def _is_quorum_redelivery(item: m.Method | Message) -> TypeGuard[Message]:
+    """Return whether a quorum queue has delivered ``item`` before. Only such a queue counts the deliveries."""
+    return isinstance(item, Message) and bool((item.properties.headers or {}).get("x-delivery-count"))
+
+
+def _redeliver_in_publish_order(mismatch: Mismatch) -> Observation:
+    """Return RabbitMQ's observation with our redeliveries, if the first one that differs is an older message."""
+
+    def list_items(observation: Observation) -> list[m.Method | Message]:
+        channels = (*sorted(observation.replies.items()), *sorted(observation.deliveries.items()))
+        return [item for _, items in channels for item in items]
+
+    # The body of a message is its number in the program.
+    ours, theirs = (
+        list(filter(_is_quorum_redelivery, list_items(observation)))
+        for observation in (mismatch.ours, mismatch.rabbitmq)
+    )
+    our_numbers = [int(message.body or 0) for message in ours]
+    their_numbers = [int(message.body or 0) for message in theirs]
+    if len(ours) != len(theirs) or our_numbers >= their_numbers:
+        return mismatch.rabbitmq
+    replacements = iter(ours)
+    replies, deliveries = (
+        {
+            channel: [next(replacements) if _is_quorum_redelivery(item) else item for item in items]
+            for channel, items in sorted(by_channel.items())
+        }
+        for by_channel in (mismatch.rabbitmq.replies, mismatch.rabbitmq.deliveries)
+    )
+    return replace(mismatch.rabbitmq, replies=replies, deliveries=deliveries)
+
+
 QUORUM_QUEUE = Step(1, m.QueueDeclare("q1", durable=True, arguments={"x-queue-type": "quorum"}))
 DIFFERENCES = (
     Difference(
@@ -260,6 +293,20 @@ DIFFERENCES = (
             Step(1, m.BasicConsume("q1", "c")),
             Step(1, Settle(m.BasicReject(0, requeue=False), 0)),
             Step(2, m.BasicConsume("dead", "c")),
+        ],
+    ),
+    Difference(
+        "quorum-requeue-order",
+        Adjustment(_redeliver_in_publish_order),
+        [
+            QUORUM_QUEUE,
+            Step(1, Publish(m.BasicPublish("", "q1"), BasicProperties(), b"1")),
+            Step(1, Publish(m.BasicPublish("", "q1"), BasicProperties(), b"2")),
+            Step(1, m.BasicConsume("q1", "c")),
+            Step(1, m.ChannelClose(200, "", 0, 0)),
+            Step(2, m.BasicQos(prefetch_count=1)),
+            Step(2, m.BasicConsume("q1", "c")),
+            Step(2, Settle(m.BasicReject(0, requeue=True), 0)),
         ],
     ),
     Difference(
