@@ -76,6 +76,8 @@ def test_restarted_node_runs_the_current_sources(checkout: Checkout, compiled_en
     assert "the engine is compiled\n" in run.output_path.read_text()
     source = checkout.root / "brokers" / "embedded" / "engine" / "core" / "lease.py"
     original = source.read_text()
+    # The supervisor looks for a build just after it has reported the cluster, and would find none after the edit.
+    assert "(compiled build)" in checkout.restart_node()
 
     source.write_text(original + "EDITED = True\n")
     assert "(interpreted build)" in checkout.restart_node()
