@@ -95,3 +95,18 @@ def test_the_page_of_a_passed_run_states_its_duration(tmp_path: Path) -> None:
     report.write(tmp_path)
     assert "**120 minutes**" in (tmp_path / PAGE_FILE).read_text()
     assert len(list(tmp_path.glob("img/*.svg"))) == 2
+
+
+@pytest.mark.parametrize(("open_files", "outcome"), [(2, Outcome.WITHIN_BOUND), (999, Outcome.EXCEEDS_BOUND)])
+def test_a_process_that_rarely_opens_the_log_is_judged(
+    tmp_path: Path, open_files: int, outcome: Outcome
+) -> None:
+    report_of(tmp_path)
+    data_file = tmp_path / "samples.jsonl"
+    records = [json.loads(line) for line in data_file.read_text().splitlines()]
+    for sample in (record for record in records if "values" in record):
+        del sample["values"]["segment files/node2"]
+        if sample["at_s"] < RUN_S / 4:
+            sample["values"]["segment files/node2"] = open_files
+    data_file.write_text("\n".join(map(json.dumps, records)))
+    assert Report(data_file).outcome("segment files", "node2") is outcome
