@@ -19,7 +19,7 @@ from brokers.adapters.interfaces.browser import MessageSelection
 from brokers.adapters.interfaces.topology import PolicyRow
 from brokers.domain.errors import NotFound
 from brokers.embedded.engine.control.protocol import ControlError
-from brokers.features.dead_letters.operations import Discard, Redrive, RedriveParameters, resolve_selection
+from brokers.features.dead_letters.operations import Discard, Redrive, RedriveParameters
 from brokers.features.messages.operations.replay import ReplayOperation
 from brokers.framework.operations.base import OperationType
 from tests.cluster.clients import channel_on
@@ -436,11 +436,8 @@ def test_takeover_of_a_redrive_repeats_and_marks_no_message(cluster: Cluster) ->
 def test_redrive_of_oldest_selects_same_messages_after_lost_response(cluster: Cluster) -> None:
     create_dead_letters(cluster, 9, "work10", "dead10")
     adapter = EmbeddedCluster(cluster.config.home)
-    selection, *_ = resolve_selection(
-        models.Cluster(),
-        adapter,
-        RedriveParameters(vhost="/", name="dead10", oldest=3, stop_after=None),
-    )
+    requested = RedriveParameters(vhost="/", name="dead10", oldest=3, stop_after=None)
+    selection = Redrive().plan(models.Cluster(slug="local"), adapter, requested).params
     assert selection.count == 3
     job = Redrive().new_job(selection)
     first = Redrive().steps(adapter, job)
