@@ -261,13 +261,13 @@ def test_invalid_cluster_form_shows_the_error(
 def test_watcher_follows_changed_cluster_settings(
     admin: Client, row: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clusters = {"old": FakeCluster(queue("before")), "new": FakeCluster(queue("after"))}
+    clusters = {"old": FakeCluster(queue("old-queue")), "new": FakeCluster(queue("new-queue"))}
     monkeypatch.setitem(adapters.ADAPTER_FACTORIES, "rabbitmq", lambda options: clusters[options["user"]])
     other = Cluster.objects.create(slug="abroad", name="Abroad", kind="rabbitmq", settings={"user": "old"})
-    assert "before" in admin.get("/clusters/abroad/queues/").content.decode()
+    assert "old-queue" in admin.get("/clusters/abroad/queues/").content.decode()
 
     def listen(delta: Delta) -> None:
-        if ("/", "after") in watcher.get_watcher(other).state.queues:
+        if ("/", "new-queue") in watcher.get_watcher(other).state.queues:
             notified.set()
 
     notified = threading.Event()
@@ -275,8 +275,8 @@ def test_watcher_follows_changed_cluster_settings(
     other.settings = {"user": "new"}
     other.save()
     html = admin.get("/clusters/abroad/queues/").content.decode()
-    assert "after" in html
-    assert "before" not in html
+    assert "new-queue" in html
+    assert "old-queue" not in html
     assert notified.wait(WAIT_TIMEOUT_S)  # live pages follow the new settings too
 
 
