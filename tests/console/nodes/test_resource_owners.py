@@ -120,7 +120,10 @@ def test_scoped_state_has_no_names_outside_the_scope(
 
 def test_restrictions_fire_one_alert_that_names_them(busy: FakeCluster) -> None:
     assert firing_after_a_while(Clock()) == ["publishers-blocked"]
-    assert Alert.objects.get().text.endswith("2. Affected: crm (max-bytes), shop: orders (memory).")
+    assert Alert.objects.get().text == (
+        "The publishers of 2 queues or virtual hosts are blocked. "
+        "Affected: crm (max-bytes), shop: orders (memory)."
+    )
 
 
 @pytest.mark.parametrize(

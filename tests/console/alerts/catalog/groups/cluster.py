@@ -135,7 +135,7 @@ ENTRIES: Final = (
     ),
     Entry(
         "backup-failing", "A backup fails with an access error.", "openaustralia/morph#1019",
-        [Expected("backup-failed", "Failed backups", "[Bb]ack")], script=fail_backup, end_s=60, brokers=EMBEDDED,
+        [Expected("backup-failed", "backup .* failed", "[Bb]ack")], script=fail_backup, end_s=60, brokers=EMBEDDED,
     ),
     Entry(
         "certificate-expiry", "The nodes' certificate is not renewed, and has 14 days left.", "getcertfly.com",
