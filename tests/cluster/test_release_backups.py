@@ -38,4 +38,7 @@ def test_restore_into_a_new_cluster(
         for queue in manifest["queues"]:
             with channel_on(cluster, "node1", vhost=queue["vhost"]) as channel:
                 count = channel.queue_declare(queue["name"], passive=True).method.message_count
-            assert_matches(count, len(queue["messages"]), queue["name"])
+            # The count of a declaration omits the scheduled messages.
+            if scheduled := queue.get("scheduled", 0):
+                broker.wait_for_scheduled(cluster, queue)
+            assert_matches(count, len(queue["messages"]) - scheduled, queue["name"])

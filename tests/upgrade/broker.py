@@ -70,6 +70,14 @@ def _publish(channel: BlockingChannel, route: dict[str, Any], body: bytes) -> No
     )
 
 
+def wait_for_scheduled(cluster: Cluster, queue: Manifest) -> None:
+    """Wait until the queue withholds as many messages as its entry in the manifest states."""
+    cluster.wait_for(
+        lambda: cluster.queue(queue["name"], queue["vhost"]).get("scheduled") == queue["scheduled"],
+        f"{queue['name']} in {queue['vhost']} has {queue['scheduled']} scheduled messages",
+    )
+
+
 def _check_queue(cluster: Cluster, channel: BlockingChannel, queue: dict[str, Any]) -> None:
     name = queue["name"]
     key = {"vhost": queue["vhost"], "name": queue["name"]}
@@ -80,11 +88,8 @@ def _check_queue(cluster: Cluster, channel: BlockingChannel, queue: dict[str, An
     if gate := queue.get("blocked_by"):
         assert channel.basic_get(name)[0] is None, f"{key} has lost its {gate}"
         cluster.control.call({"pause": "resume_queue", "breaker": "reset_breaker"}[gate], key)
-    if scheduled := queue.get("scheduled"):
-        cluster.wait_for(
-            lambda: cluster.queue(name, queue["vhost"]).get("scheduled") == scheduled,
-            f"{key} has {scheduled} scheduled messages",
-        )
+    if queue.get("scheduled"):
+        wait_for_scheduled(cluster, queue)
     count = len(queue["deliveries"])
     if queue.get("is_stream"):
         stream = channel.consume(
