@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import uuid
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
@@ -114,9 +115,24 @@ def consume(cluster: Cluster, numbers: Iterable[int], queue: str = QUEUE) -> Non
     )
 
 
+def write_later_batch(cluster: Cluster) -> None:
+    """Wait until every log has a new batch. Damage to the last one counts as an interrupted write."""
+    marker = f"marker-{uuid.uuid4().hex}"
+    with channel_on(cluster, "node1") as channel:
+        channel.exchange_declare(marker, durable=True)
+
+    def has_marker(name: str) -> bool:
+        segments = (cluster.config.data_dir(name) / "log").glob("*.log")
+        return any(marker.encode() in path.read_bytes() for path in segments)
+
+    cluster.wait_for(lambda: all(map(has_marker, cluster.names)), "every node has written a later batch")
+
+
 def restart_with_damage(cluster: Cluster, damage: dict[str, list[int]]) -> None:
     """Stop all nodes, overwrite a byte of the given messages on each node, and start the nodes again."""
     cluster.wait_until_caught_up(QUEUE)
+    if damage:
+        write_later_batch(cluster)
     for name in cluster.names:
         cluster.kill(name)
     for name, numbers in damage.items():
