@@ -104,13 +104,12 @@ def test_operations_are_exported(create_operation: Callable[..., Operation], vie
 
 def test_audit_page_shows_an_intact_chain(row: Cluster, login_as: Callable[[str], Client]) -> None:
     client = login_as("admin")
-    chain.append("users.signed-in", "ada")
+    chain.append("users.signed-in", "ada.lovelace")
     html = client.get(AUDIT_URL).content.decode()
     assert "none changed or missing" in html
     assert "users: signed in" in html
-    assert (
-        "ada" not in client.get(AUDIT_URL + "?kind=tokens").content.decode().partition('id="audit-rows"')[2]
-    )
+    filtered_html = client.get(AUDIT_URL + "?kind=tokens").content.decode()
+    assert "ada.lovelace" not in filtered_html.partition('id="audit-rows"')[2]
 
 
 def test_audit_page_reports_a_deleted_event(row: Cluster, login_as: Callable[[str], Client]) -> None:

@@ -325,9 +325,18 @@ def test_a_lookup_reads_only_candidates_and_has_a_lost_index_rebuilt(
     assert count_read_entries(queue, many_ids) == 0
 
 
-def test_an_index_has_no_identifier_and_ends_with_its_segment(
-    create_queue: Callable[[int], StoredQueue],
-) -> None:
+def test_an_index_reveals_no_identifier(create_queue: Callable[[int], StoredQueue]) -> None:
+    message_id = "invoice-of-ada-lovelace"  # A short one can occur among the salted hashes by chance.
+    queue = create_queue(0)
+    header = encode_header(BasicProperties(message_id=message_id), 0)
+    queue.propose(encode_entry(1, 0, [(header, b"")]))
+    asyncio.run(queue.indexer.update())
+    [path] = queue.index_paths()
+    assert message_id.encode() not in path.read_bytes()
+    assert path.stat().st_mode & 0o777 == 0o600
+
+
+def test_an_index_ends_with_its_segment(create_queue: Callable[[int], StoredQueue]) -> None:
     def has_only_current_indexes() -> bool:
         return set(queue.index_paths()) <= {segment.id_index_path for segment in queue.storage.log.segments()}
 
@@ -335,8 +344,6 @@ def test_an_index_has_no_identifier_and_ends_with_its_segment(
     queue.run_traffic(70)
     asyncio.run(queue.indexer.update())
     indexed = queue.index_paths()
-    assert not any(b"id-" in path.read_bytes() for path in indexed)
-    assert {path.stat().st_mode & 0o777 for path in indexed} == {0o600}
     segments = list(queue.storage.log.id_indexes.list_segments())
     queue.compact_log()
     queue.storage.wait_until(lambda: len(queue.index_paths()) == len(indexed) - 2)
