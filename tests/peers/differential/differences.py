@@ -142,6 +142,17 @@ def _without_header(message: Message, name: str) -> Message:
     return replace(message, properties=replace(message.properties, headers=headers))
 
 
+def _map_items(
+    observation: Observation, convert: Callable[[m.Method | Message], m.Method | Message]
+) -> Observation:
+    """Apply ``convert`` to the replies and then to the deliveries, in the order of their channels."""
+    replies, deliveries = (
+        {channel: list(map(convert, items)) for channel, items in sorted(by_channel.items())}
+        for by_channel in (observation.replies, observation.deliveries)
+    )
+    return replace(observation, replies=replies, deliveries=deliveries)
+
+
 def _adjust_dead_letters(mismatch: Mismatch, adjust: Callable[[Message], Message]) -> Observation:
     """Return RabbitMQ's observation with ``adjust`` applied to each dead letter."""
 
@@ -150,12 +161,7 @@ def _adjust_dead_letters(mismatch: Mismatch, adjust: Callable[[Message], Message
             return adjust(item)
         return item
 
-    theirs = mismatch.rabbitmq
-    replies, deliveries = (
-        {channel: list(map(adjust_dead_letter, items)) for channel, items in by_channel.items()}
-        for by_channel in (theirs.replies, theirs.deliveries)
-    )
-    return replace(theirs, replies=replies, deliveries=deliveries)
+    return _map_items(mismatch.rabbitmq, adjust_dead_letter)
 
 
 def _remove_cc_from_dead_letters(mismatch: Mismatch) -> Observation:
@@ -199,14 +205,9 @@ def _redeliver_in_publish_order(mismatch: Mismatch) -> Observation:
     if len(ours) != len(theirs) or our_numbers >= their_numbers:
         return mismatch.rabbitmq
     replacements = iter(ours)
-    replies, deliveries = (
-        {
-            channel: [next(replacements) if _is_quorum_redelivery(item) else item for item in items]
-            for channel, items in sorted(by_channel.items())
-        }
-        for by_channel in (mismatch.rabbitmq.replies, mismatch.rabbitmq.deliveries)
+    return _map_items(
+        mismatch.rabbitmq, lambda item: next(replacements) if _is_quorum_redelivery(item) else item
     )
-    return replace(mismatch.rabbitmq, replies=replies, deliveries=deliveries)
 
 
 QUORUM_QUEUE = Step(1, m.QueueDeclare("q1", durable=True, arguments={"x-queue-type": "quorum"}))
