@@ -47,13 +47,12 @@ class Report:
         """The points by metric and subject."""
         for key in keys:
             metric, subject = key.split("/")
-            # A sample omits this metric for a running process that has no such file open, as a reader often has.
-            is_zero_omitted = metric == "segment files"
-            self.series[metric][subject] = [
-                (sample["at_s"], sample["values"].get(key, 0))
-                for sample in samples
-                if key in sample["values"] or (is_zero_omitted and subject in sample["pids"])
+            points = [
+                (sample["at_s"], sample["values"][key]) for sample in samples if key in sample["values"]
             ]
+            # Most processes never open the Raft log, for example.
+            if any(value for _, value in points):
+                self.series[metric][subject] = points
 
     def outcome(self, metric: str, subject: str) -> Outcome:
         if metric in PROCESS_METRICS and subject in self.restarted:

@@ -89,7 +89,7 @@ def _measure_process(pid: int) -> dict[str, float]:
         "memory": memory_kb * 1024 / 1e6,
         "descriptors": len(targets) - segment_files,
         "threads": int(status["Threads"]),
-        **({"segment files": segment_files} if segment_files else {}),
+        "segment files": segment_files,
     }
 
 

@@ -105,8 +105,6 @@ def test_a_process_that_rarely_opens_the_log_is_judged(
     data_file = tmp_path / "samples.jsonl"
     records = [json.loads(line) for line in data_file.read_text().splitlines()]
     for sample in (record for record in records if "values" in record):
-        del sample["values"]["segment files/node2"]
-        if sample["at_s"] < RUN_S / 4:
-            sample["values"]["segment files/node2"] = open_files
+        sample["values"]["segment files/node2"] = open_files if sample["at_s"] < RUN_S / 4 else 0
     data_file.write_text("\n".join(map(json.dumps, records)))
     assert Report(data_file).outcome("segment files", "node2") is outcome
