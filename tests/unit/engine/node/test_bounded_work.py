@@ -514,6 +514,55 @@ def test_a_closed_connection_gets_no_delivery_while_its_consumers_wait_to_be_rel
     run(scenario)
 
 
+def test_the_consumers_of_a_deleted_queue_are_canceled_in_batches(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        tags = [f"c{number}" for number in range(2 * amqp.MAX_CANCELS_PER_STEP + 1)]
+        await client.call(m.QueueDeclare("q"), *(m.BasicConsume("q", tag) for tag in tags))
+        consumers = client.socket.connection.channels[1].consumers
+        counts = []
+        run_deferred = TimeSlice.run_deferred
+
+        def start_slice(time_slice: TimeSlice) -> bool:
+            counts.append(len(consumers))
+            return run_deferred(time_slice)
+
+        monkeypatch.setattr(TimeSlice, "run_deferred", start_slice)
+        await (await broker.connect()).call(m.QueueDelete("q"))
+        await until(lambda: 0 in counts)
+        assert max(before - after for before, after in pairwise(counts)) == amqp.MAX_CANCELS_PER_STEP
+
+    run(scenario)
+
+
+def test_a_client_can_use_consumers_that_wait_to_be_canceled(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        client = await broker.connect()
+        await client.call(m.QueueDeclare("q"), *(m.BasicConsume("q", tag) for tag in "abc"))
+        channel = client.socket.connection.channels[1]
+        await broker.call("publish", routing_key="q", payload="old")
+        await until(lambda: channel.unacked)
+        with monkeypatch.context() as patch:
+            patch.setattr(amqp, "MAX_CANCELS_PER_STEP", 0)
+            deferred = list[Callable[[], None]]()
+            patch.setattr(broker.node.broker.slice, "defer", lambda action, vhost: deferred.append(action))
+            await client.call(m.QueueDelete("q"), m.QueueDeclare("q"))
+            await client.call(m.BasicQos(0, 5, True), m.BasicRecover(True), m.BasicCancel("b"))
+            await client.call(m.BasicConsume("q", "b"))
+        assert list(channel.consumers) == ["a", "c", "b"]
+        [cancel] = deferred
+        cancel()
+        assert list(channel.consumers) == ["b"]
+        await broker.call("publish", routing_key="q", payload="new")
+        await until(lambda: channel.consumers["b"].delivered)
+
+    run(scenario)
+
+
 def test_the_arguments_of_a_declaration_have_a_limit_of_values(run: Run) -> None:
     async def scenario(broker: Broker) -> None:
         for declare in (m.QueueDeclare, m.ExchangeDeclare):

@@ -52,6 +52,8 @@ It also limits each write, because the transport copies the data.
 MAX_FLUSH_BYTES = 4 << 20
 """Once a flush of all sockets has written this much, writes above ``SMALL_WRITE_BYTES`` wait for a time slice."""
 SMALL_WRITE_BYTES = 64 << 10
+MAX_CANCELS_PER_STEP = 32
+"""A queue can have thousands of consumers, and each cancellation is also recorded as a refusal and an event."""
 MIN_MEAN_PART_BYTES = 256
 """Waiting output with smaller parts is joined, because its owner is not charged for the overhead of each part."""
 STOP_READING_ABOVE_BYTES = 64 << 20
@@ -559,6 +561,7 @@ class ClientSockets:
         self.flushed_bytes = 0
         """The bytes written to all sockets since the last flush began."""
         self._wake = scheduler.wake
+        self._slice = scheduler.slice
         check = Phase.CLIENTS, self._check_timeouts, HEARTBEAT_CHECK_INTERVAL_S, MAX_CHECKS_PER_TICK
         self._short_heartbeats = RecurringCheck(scheduler, *check, is_punctual=True)
         self._long_heartbeats = RecurringCheck(scheduler, *check)
@@ -633,12 +636,22 @@ class ClientSockets:
         return consumer.unsent_count > 0 or (client is not None and client.is_congested)
 
     def cancel_consumers(self, consumers: Iterable[ClientConsumer]) -> None:
-        """Send ``basic.cancel`` to each of ``consumers``."""
-        for consumer in consumers:
+        """Send ``basic.cancel`` to each of ``consumers``, over several time slices if there are many.
+
+        Their queues must be closed already, so that those that wait get no more deliveries.
+        """
+        if waiting := deque(consumers):
+            self._slice.run(partial(self._cancel_batch, waiting), vhost=waiting[0].channel.connection.vhost)
+
+    def _cancel_batch(self, waiting: deque[ClientConsumer]) -> None:
+        for _ in range(min(len(waiting), MAX_CANCELS_PER_STEP)):
+            consumer = waiting.popleft()
             consumer.on_queue_closed()
             client = self._socket_of(consumer)
             if client is not None:
                 self.mark_dirty(client)
+        if waiting:
+            self._slice.defer(partial(self._cancel_batch, waiting), vhost=waiting[0].channel.connection.vhost)
 
     def _socket_of(self, consumer: ClientConsumer) -> AmqpSocket | None:
         connection = consumer.channel.connection

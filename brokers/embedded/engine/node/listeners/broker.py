@@ -162,6 +162,7 @@ class NodeBroker:
             self.topology,
             self.requests,
             self.activity,
+            self.slice,
         )
         self.replacements = QueueReplacements(cluster, queues, self.topology, self.subscriptions)
         self.logins = Logins(self._metadata, console, scheduler.loop, self.refusals)

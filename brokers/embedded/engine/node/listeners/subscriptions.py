@@ -41,6 +41,7 @@ from brokers.embedded.engine.node.queues.ordered import ORDERED_PUBLISHES
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.lease import TopologyLease
+    from brokers.embedded.engine.core.pacing import TimeSlice
     from brokers.embedded.engine.node.cluster.isolation import Isolation
     from brokers.embedded.engine.node.cluster.peers import Peers
     from brokers.embedded.engine.node.queues.manager import Queues
@@ -64,6 +65,7 @@ class Subscriptions:
         topology: TopologyRequests,
         requests: Requests,
         activity: ClientActivity,
+        time_slice: TimeSlice,
     ) -> None:
         self._metadata = metadata
         self._lease = lease
@@ -74,6 +76,7 @@ class Subscriptions:
         self._topology = topology
         self._requests = requests
         self._activity = activity
+        self._slice = time_slice
         self._next_consumer = 0
         self._unattached: set[ClientConsumer] = set()
         """The consumers that were admitted to an unavailable transient queue, until its leader has them."""
@@ -127,7 +130,8 @@ class Subscriptions:
     def _on_attached_late(self, consumer: ClientConsumer, in_use: bool | None) -> None:
         self._unattached.discard(consumer)
         if in_use is None:
-            consumer.on_queue_closed()
+            # All consumers of a deleted queue get here at once.
+            self._slice.run(consumer.on_queue_closed, vhost=consumer.channel.connection.vhost)
         elif in_use:
             consumer.on_revoked()
 
