@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 from urllib.parse import parse_qs
@@ -40,7 +41,7 @@ async def _send_ignoring_disconnect(send_factory: SendFactory) -> None:
     try:
         await send_factory()
     except Exception:
-        # Each ASGI server raises a different error if the browser has just left. ``disconnect`` follows.
+        # Each ASGI server raises a different error if the browser has just left. The consumer ends next.
         logger.debug("Cannot send a live update: the client has disconnected", exc_info=True)
 
 
@@ -84,10 +85,17 @@ class LiveConsumer(AsyncWebsocketConsumer):
     one byte after displaying it. After a pause, it sends "resync" to receive the whole page again.
     """
 
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        """Serve one WebSocket, and then release what it has registered.
+
+        Channels does not call ``disconnect`` after an error, or if Daphne cancels a consumer that ends too slowly.
+        """
+        with ExitStack() as self._cleanup:
+            await super().__call__(scope, receive, send)
+
     async def connect(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._callback_queue = callback_queue_of(self._loop)
-        self._authorization: SocketAuthorization | None = None
         self._view: tuple[View, Subscription] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         # Accept first: to the browser, a rejected handshake looks like a server outage, so it would retry.
@@ -104,22 +112,17 @@ class LiveConsumer(AsyncWebsocketConsumer):
         except Http404:
             await self.close(NOT_FOUND)
             return
-        self._authorization = authorization
         broadcaster.receivers = {FEED: hub.refresh_feed, PERMISSIONS: guard.recheck}
         broadcaster.start()
         guard.register(authorization)
+        self._cleanup.callback(guard.unregister, authorization)
         self._view = hub.subscribe(page, self._deliver, self._locale())
+        self._cleanup.callback(hub.unsubscribe, *self._view)
 
     def _locale(self) -> Locale:
         """Return the language from the query and the time zone from the cookie that the page sets."""
         language = parse_qs(self.scope["query_string"].decode("latin1")).get("language", [""])[0]
         return locale_for_user(language, self.scope.get("cookies", {}))
-
-    async def disconnect(self, code: int) -> None:
-        if self._authorization is not None:
-            guard.unregister(self._authorization)
-        if self._view is not None:
-            hub.unsubscribe(*self._view)
 
     async def dispatch(self, message: dict[str, Any]) -> None:
         """Handle the browser's acknowledgments directly, bypassing the base class.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from brokers.framework.live import watcher
 from brokers.framework.live.query_cache import query_cache
 from brokers.framework.ui import base
 from brokers.models import Backup, Cluster
+from monitoring.websockets.hub import Hub, Subscription, View
 from mqconsole.accounts.models import User
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.content import FakeContent, run_to_success
@@ -49,6 +51,21 @@ def _reset_locale() -> Iterator[None]:
     yield
     translation.deactivate()
     timezone.deactivate()
+
+
+@pytest.fixture(autouse=True)
+def _end_subscriptions(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Unsubscribe from all live pages. After a failed test, a hub would otherwise log errors during later ones."""
+    subscribe = Hub.subscribe
+
+    def subscribe_until_teardown(hub: Hub, *args: Any, **kwargs: Any) -> tuple[View, Subscription]:
+        view, subscription = subscribe(hub, *args, **kwargs)
+        cleanup.callback(hub.unsubscribe, view, subscription)
+        return view, subscription
+
+    with ExitStack() as cleanup:
+        monkeypatch.setattr(Hub, "subscribe", subscribe_until_teardown)
+        yield
 
 
 @pytest.fixture

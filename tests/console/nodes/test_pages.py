@@ -20,6 +20,7 @@ from brokers.framework.live import placement
 from brokers.framework.live.state import State
 from brokers.models import Cluster
 from tests.console.fakes.cluster import FakeCluster, node, queue
+from tests.timeouts import WAIT_TIMEOUT_S
 
 CLUSTER_URL = "/clusters/local/"
 
@@ -142,7 +143,7 @@ def test_the_matrix_is_filtered_and_sorted(
         )
     }
     page = ReplicasPage(row, f"{CLUSTER_URL}replicas/", {}, QueryDict(query))
-    page.state.is_initialized.wait(10)
+    assert page.state.is_initialized.wait(WAIT_TIMEOUT_S)
     assert [item.name for item in page.context(page.state)["rows"]] == names
 
 
@@ -150,7 +151,7 @@ def test_the_matrix_is_filtered_and_sorted(
 def test_ten_thousand_queues_are_paged(row: Cluster, fake: FakeCluster) -> None:
     fake.queues = {(q.vhost, q.name): q for q in (queue(f"q{number:05}") for number in range(10_000))}
     page = ReplicasPage(row, f"{CLUSTER_URL}replicas/", {}, QueryDict("page=200"))
-    page.state.is_initialized.wait(10)
+    assert page.state.is_initialized.wait(WAIT_TIMEOUT_S)
     context = page.context(page.state)
     assert len(context["rows"]) == 50
     assert context["slice"].last == 10_000

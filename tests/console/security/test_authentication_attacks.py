@@ -399,7 +399,7 @@ def test_websocket_enforces_the_second_factor(operator: Client, settings: Any) -
     async def scenario() -> int:
         headers = [(b"origin", b"http://localhost"), (b"host", b"localhost"), (b"cookie", cookie)]
         socket = WebsocketCommunicator(application, "/live/?view=/clusters/local/", headers=headers)
-        await socket.connect()
+        await socket.connect(timeout=WAIT_TIMEOUT_S)
         return int((await socket.receive_output(timeout=WAIT_TIMEOUT_S))["code"])
 
     assert async_to_sync(scenario)() == 4403

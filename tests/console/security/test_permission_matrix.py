@@ -255,11 +255,11 @@ def test_live_pages_require_the_permission_of_their_page(
     async def get_close_code(path: str, can_view: bool) -> int | None:
         headers = [(b"origin", b"http://localhost"), (b"host", b"localhost"), (b"cookie", cookie)]
         socket = WebsocketCommunicator(application, f"/live/?view={path}", headers=headers)
-        connected, _ = await socket.connect()
+        connected, _ = await socket.connect(timeout=WAIT_TIMEOUT_S)
         assert connected
         if can_view:
             await socket.receive_from(timeout=WAIT_TIMEOUT_S)
-            await socket.disconnect()
+            await socket.disconnect(timeout=WAIT_TIMEOUT_S)
             return None
         message = await socket.receive_output(timeout=WAIT_TIMEOUT_S)
         return int(message["code"])

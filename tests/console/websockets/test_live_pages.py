@@ -35,9 +35,8 @@ from mqconsole.accounts.models import User
 from mqconsole.asgi import application
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import FakeDeadLetters
+from tests.timeouts import WAIT_TIMEOUT_S
 from tests.url_patterns import path_of, patterns
-
-WAIT_TIMEOUT_S = 5.0
 
 
 def queues_page(row: Cluster, query: str = "") -> QueuesPage:
@@ -316,13 +315,13 @@ class Browser:
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        await self.socket.disconnect()
+        await self.socket.disconnect(timeout=WAIT_TIMEOUT_S)
 
     async def text(self) -> str:
         return await self.socket.receive_from(timeout=WAIT_TIMEOUT_S)
 
-    async def wait_for_close(self, timeout_s: float = WAIT_TIMEOUT_S) -> int:
-        deadline = asyncio.get_running_loop().time() + timeout_s
+    async def wait_for_close(self) -> int:
+        deadline = asyncio.get_running_loop().time() + WAIT_TIMEOUT_S
         while True:
             remaining_s = deadline - asyncio.get_running_loop().time()
             message = await self.socket.receive_output(timeout=max(remaining_s, 0.01))
@@ -416,6 +415,21 @@ def test_socket_requires_a_user_with_a_role(row: Cluster, login_as: Callable[[st
     async_to_sync(scenario)()
 
 
+@pytest.mark.usefixtures("_hosts", "row", "fake")
+@pytest.mark.django_db(transaction=True)
+def test_a_canceled_consumer_ends_its_subscription(viewer: Client) -> None:
+    async def scenario() -> None:
+        browser = Browser(viewer, QUEUE_URL)
+        await browser.socket.connect(timeout=WAIT_TIMEOUT_S)
+        await browser.text()
+        assert hub_module.hub.subscriber_count == 1
+        browser.socket.future.cancel()
+        await asyncio.wait([browser.socket.future])
+        assert hub_module.hub.subscriber_count == 0
+
+    async_to_sync(scenario)()
+
+
 def sign_out(client: Client) -> None:
     assert client.post("/logout/").status_code == 302
 
@@ -457,7 +471,7 @@ def test_socket_closes_when_permissions_change(
         async with Browser(viewer, QUEUE_URL) as browser:
             await browser.text()
             await sync_to_async(change_access)(viewer)
-            assert await browser.wait_for_close(timeout_s=5.0) == 4401
+            assert await browser.wait_for_close() == 4401
 
     async_to_sync(scenario)()
 
