@@ -28,13 +28,8 @@ WHOLE_MACHINE_PATHS: Final = (
 )
 """Tests that must get the cores whenever they want them. Otherwise they miss their probes and deadlines."""
 IMAGE_PATHS: Final = ("tests/containers/test_image_build.py",)
-CPU_BOUND_PATHS: Final = (
-    "tests/packaging",
-    "tests/sim",
-    "tests/console",
-    "tests/unit",
-)
-"""Tests whose result does not depend on the CPU time that they get."""
+CPU_BOUND_PATHS: Final = ("tests/packaging", "tests/sim")
+"""Tests whose result does not depend on the CPU time that they get. Console and unit tests have real threads."""
 
 
 @dataclass(frozen=True)
@@ -89,7 +84,7 @@ def list_stages(cores: int) -> list[Stage]:
         Step(
             "cpu-bound",
             _run_tests(NO_HANG_TIMEOUT, *CPU_BOUND_PATHS, workers=cores),
-            "Unit and console tests, simulations, packages, and the compiled build",
+            "Simulations, packages, and the compiled build",
         ),
     )
     other_steps_paths = (*WAITING_PATHS, *WHOLE_MACHINE_PATHS, *IMAGE_PATHS, *CPU_BOUND_PATHS)
@@ -97,7 +92,7 @@ def list_stages(cores: int) -> list[Stage]:
         "processes",
         # These tests often wait for elections and timers, so they use more workers than cores.
         _run_tests("tests", ignored=other_steps_paths, workers=cores * 2),
-        "All other tests: real nodes, RabbitMQ, Chromium and containers",
+        "All other tests: units, the console, real nodes, RabbitMQ, Chromium and containers",
     )
     whole_machine = Step(
         "whole-machine",
