@@ -35,7 +35,7 @@ from mqconsole.accounts.models import User
 from mqconsole.asgi import application
 from tests.console.fakes.cluster import FakeCluster, queue
 from tests.console.fakes.dead_letters import FakeDeadLetters
-from tests.timeouts import WAIT_TIMEOUT_S
+from tests.timeouts import WAIT_TIMEOUT_S, until
 from tests.url_patterns import path_of, patterns
 
 
@@ -47,15 +47,8 @@ def queue_page(row: Cluster, name: str = "hello") -> QueuePage:
     return QueuePage(row, f"/clusters/local/queues/~2F/{name}/", {"vhost": "/", "name": name}, QueryDict())
 
 
-def wait_for(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + WAIT_TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.01)
-
-
 def wait_for_update(state: State, before: int) -> None:
-    wait_for(lambda: state.version > before)
+    until(lambda: state.version > before, "the state changed")
 
 
 # --- rendering
@@ -225,13 +218,16 @@ def test_view_is_rendered_once_for_all_subscribers(
     monkeypatch.setattr(Renderer, "render_changes", counted)
     hub = Hub()
     sockets = [FakeSocket(hub, queue_page(row)) for _ in range(20)]
-    wait_for(lambda: all(socket.received for socket in sockets))
+    until(lambda: all(socket.received for socket in sockets), "every socket got the page")
     for socket in sockets:
         socket.acknowledge()
         socket.received.clear()
     renderings.clear()
     fake.put(replace(fake.queues["/", "hello"], ready=4711, messages=4711))
-    wait_for(lambda: all(any("4,711" in text for text in socket.received) for socket in sockets))
+    until(
+        lambda: all(any("4,711" in text for text in socket.received) for socket in sockets),
+        "every socket got the update",
+    )
     texts = {id(next(text for text in socket.received if "4,711" in text)) for socket in sockets}
     assert len(texts) == 1
     assert len(renderings) <= 3  # not once per socket: one for the change, and possibly clock ticks
@@ -256,10 +252,10 @@ def test_slow_browser_gets_the_full_view_later(
         time.sleep(0.01)
     fake.put(replace(fake.queues["/", "hello"], ready=99_999))
     state = socket.view.renderer.page.state
-    wait_for(lambda: state.queues["/", "hello"].ready == 99_999)
+    until(lambda: state.queues["/", "hello"].ready == 99_999, "the state changed")
     received = len(socket.received)
     socket.acknowledge()
-    wait_for(lambda: len(socket.received) > received)
+    until(lambda: len(socket.received) > received, "the hub sent again")
     assert "99,999" in socket.received[-1]
     assert 'id="replicas"' in socket.received[-1]
     socket.unsubscribe()
@@ -269,13 +265,13 @@ def test_slow_browser_gets_the_full_view_later(
 @pytest.mark.django_db(transaction=True)
 def test_operations_created_by_another_process_appear(row: Cluster, fake: FakeCluster) -> None:
     socket = FakeSocket(Hub(), queue_page(row))
-    wait_for(lambda: bool(socket.received))
+    until(lambda: bool(socket.received), "the socket got the page")
     socket.acknowledge()
     params = {"vhost": "/", "name": "hello"}
     Operation.objects.create(
         kind="failover", cluster=row, target="hello", params=params, state="done", step="node3 leads now"
     )
-    wait_for(lambda: any("node3 leads now" in text for text in socket.received))
+    until(lambda: any("node3 leads now" in text for text in socket.received), "the socket got the notice")
     socket.unsubscribe()
 
 
@@ -288,7 +284,7 @@ def test_a_page_that_cannot_be_rendered_does_not_stop_the_others(
     hub = Hub()
     bad = FakeSocket(hub, broken)
     good = FakeSocket(hub, queue_page(row))
-    wait_for(lambda: bool(good.received))
+    until(lambda: bool(good.received), "the other socket got the page")
     assert bad.received == []
     bad.unsubscribe()
     good.unsubscribe()

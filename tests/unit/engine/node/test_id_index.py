@@ -325,15 +325,17 @@ def test_a_lookup_reads_only_candidates_and_has_a_lost_index_rebuilt(
     assert count_read_entries(queue, many_ids) == 0
 
 
-def test_an_index_reveals_no_identifier(create_queue: Callable[[int], StoredQueue]) -> None:
-    message_id = "invoice-of-ada-lovelace"  # A short one can occur among the salted hashes by chance.
+def test_an_index_reveals_no_identifier(
+    create_queue: Callable[[int], StoredQueue], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    identifier = "invoice-of-ada-lovelace"  # A short one can occur among the salted hashes by chance.
     queue = create_queue(0)
-    header = encode_header(BasicProperties(message_id=message_id), 0)
-    queue.propose(encode_entry(1, 0, [(header, b"")]))
+    monkeypatch.setattr(queue, "random_id", lambda: identifier)
+    queue.run_traffic(70)
     asyncio.run(queue.indexer.update())
-    [path] = queue.index_paths()
-    assert message_id.encode() not in path.read_bytes()
-    assert path.stat().st_mode & 0o777 == 0o600
+    paths = queue.index_paths()
+    assert not any(identifier.encode() in path.read_bytes() for path in paths)
+    assert {path.stat().st_mode & 0o777 for path in paths} == {0o600}
 
 
 def test_an_index_ends_with_its_segment(create_queue: Callable[[int], StoredQueue]) -> None:
