@@ -97,6 +97,19 @@ def test_wrong_password_is_reported_with_authentication_failure_close() -> None:
     assert client.connection.user == ""
 
 
+@pytest.mark.parametrize("response", [START_OK.response, b"\0guest\0wrong", b"malformed"])
+def test_a_client_is_charged_for_its_properties_until_its_handshake_ends(response: bytes) -> None:
+    client = AmqpDriver()
+    connection = client.connection
+    start_ok = replace(START_OK, client_properties={"a": [None] * 3000}, response=response)
+    client.receive(PROTOCOL_HEADER + method_frame(0, start_ok))
+    assert connection.owner.size > connection.fixed_bytes + 15_000  # Each value takes a pointer.
+    client.advance_time(connection.settings.handshake_timeout + 1)
+    assert connection.is_closed
+    assert connection.owner.size == 0
+    assert connection.client_properties == {}
+
+
 def test_wrong_password_closes_socket_after_a_delay_without_the_capability() -> None:
     client = AmqpDriver()
     client.receive(handshake(replace(START_OK, client_properties={}, response=b"\0guest\0wrong")))

@@ -187,6 +187,7 @@ class Connection:
         self.is_closed_by_broker = False
         """True if the connection ends for a reason that the client has not caused."""
         self.client_properties: Table = {}
+        self._properties_bytes = 0
         self.channels: dict[int, Channel] = {}
         self.routes = RouteCache()
         self.counts = Counts()
@@ -347,11 +348,19 @@ class Connection:
 
     def _measure_memory(self) -> int:
         size = self.memory + max(self._read_buffer.size, self._reserved_bytes) + self._buffered_bytes
-        if self.is_released:
+        if self.state is _CLOSED:
             return size
+        # A client that was refused can keep its socket open until the closing handshake times out.
         if self.owner.usage.name == BEFORE_LOGIN:
-            return size + self.fixed_bytes
-        return size + max(0, self.state_bytes + self._unacked_bytes - INCLUDED_STATE_BYTES)
+            size += self.fixed_bytes
+        elif not self.is_released:
+            return size + max(0, self.state_bytes + self._unacked_bytes - INCLUDED_STATE_BYTES)
+        return size + max(0, self._properties_bytes - INCLUDED_STATE_BYTES)
+
+    def set_client_properties(self, properties: Table) -> None:
+        """Keep the table that the client has sent. It is charged to ``owner`` even if the login fails."""
+        self.client_properties = properties
+        self._properties_bytes = measure_table(properties)
 
     def _create_owner(self, vhost: str) -> Owner:
         owner = self.broker.memory.create_owner(vhost, "connection", self.peer)
@@ -879,6 +888,8 @@ class Connection:
         self.state = ConnectionState.CLOSED
         self._read_buffer.clear()
         self._reserved_bytes = 0
+        if self.owner.usage.name == BEFORE_LOGIN:
+            self.set_client_properties({})  # They are no longer charged, but the socket may linger.
         self.owner.resize(self._buffered_bytes)
         self._wake_unless_receiving()
 

@@ -60,7 +60,7 @@ def _handle_control_method(connection: Connection, method: m.Method) -> None:
 
 def _start_ok(connection: Connection, method: m.ConnectionStartOk) -> None:
     """Authenticate the client, possibly asynchronously, and then send ``connection.tune``."""
-    connection.client_properties = method.client_properties
+    connection.set_client_properties(method.client_properties)
     connection.mechanism = method.mechanism
     if method.mechanism == EXTERNAL and connection.certificate_user:
         user = connection.certificate_user
