@@ -68,12 +68,14 @@ def _check_python(version: str) -> Step:
 
 def list_stages(cores: int) -> list[Stage]:
     """Return the stages in their order. Together, they run every test of every tier once."""
+    lint = Step(
+        "lint", "make --keep-going lint", "Code style, types, the direction of imports, and templates"
+    )
+    image = Step(
+        "image", _run_tests(NO_HANG_TIMEOUT, *IMAGE_PATHS), "The container image, which later tests use"
+    )
     applications = Step("applications", _run_tests(*WAITING_PATHS), "Real applications, in real time")
     background = (
-        Step(
-            "image", _run_tests(NO_HANG_TIMEOUT, *IMAGE_PATHS), "The container image, which later tests use"
-        ),
-        Step("lint", "make --keep-going lint", "Code style, types, the direction of imports, and templates"),
         Step(
             "minimum-versions",
             f"python -m tests.release_check.minimum_versions --tier fast -n {cores}",
@@ -99,4 +101,5 @@ def list_stages(cores: int) -> list[Stage]:
         _run_tests(*WHOLE_MACHINE_PATHS),
         "The Java client, hostile clients, two sites, and Kubernetes",
     )
-    return [Stage((applications, whole_machine), background), Stage((processes,))]
+    # Most tests are in ``processes``, so most failures show early.
+    return [Stage((lint, image, processes)), Stage((applications, whole_machine), background)]
