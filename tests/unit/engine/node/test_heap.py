@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import sys
 import weakref
 from collections.abc import Iterator
 
@@ -25,22 +24,28 @@ def no_automatic_collections() -> Iterator[None]:
     gc.collect()
     gc.disable()
     yield
+    gc.unfreeze()
     gc.enable()
 
 
 @pytest.mark.parametrize(
-    ("garbage_count", "spare_blocks", "is_freed"),
+    ("growth_blocks", "frees_young", "frees_old"),
     [
-        pytest.param(heap.MIN_GROWTH_BLOCKS, 1_000_000, True, id="grown"),
-        pytest.param(1, 1_000_000, False, id="steady"),
-        pytest.param(heap.MIN_GROWTH_BLOCKS, 0, False, id="large"),
+        pytest.param(0, False, False, id="steady"),
+        pytest.param(2 * heap.MIN_GROWTH_BLOCKS, True, True, id="grown"),
+        pytest.param(2 * heap.MAX_COLLECTED_BLOCKS, True, False, id="large"),
     ],
 )
-def test_only_a_small_heap_that_has_grown_is_collected(
-    monkeypatch: pytest.MonkeyPatch, garbage_count: int, spare_blocks: int, is_freed: bool
+def test_the_growth_of_the_heap_selects_the_collected_generations(
+    growth_blocks: int, frees_young: bool, frees_old: bool
 ) -> None:
-    monkeypatch.setattr(heap, "MAX_HEAP_BLOCKS", sys.getallocatedblocks() + spare_blocks)
     reclaimer = heap.HeapReclaimer()
-    garbage = [weakref.ref(Connection()) for _ in range(garbage_count)]
+    reclaimer.freeze()
+    connection = Connection()
+    gc.collect()  # It moves the connection to the oldest generation.
+    old = weakref.ref(connection)
+    del connection
+    young = weakref.ref(Connection())
+    _growth = [object() for _ in range(growth_blocks)]
     asyncio.run(reclaimer.reclaim())
-    assert (garbage[0]() is None) == is_freed
+    assert (young() is None, old() is None) == (frees_young, frees_old)
