@@ -179,7 +179,7 @@ class LinkHost(Component):
             await asyncio.shield(self._scheduler.loop.connect_accepted_socket(lambda: server, theirs))
             connection = server.connection
             connection.peer = f"<link.{server.id}>"
-            connection.client_properties = properties
+            connection.set_client_properties(properties)
             principal: Account | str = owner or CONSOLE_USER
             if self._is_trusted(owner):
                 # The owner's permissions still apply, and any change of the user closes the connection.

@@ -371,7 +371,7 @@ class Connection:
         """Charge the connection to ``vhost`` from now on. The broker charges ``fixed_bytes``."""
         self.release_memory()
         self.owner = self._create_owner(vhost)
-        self.state_bytes += measure_table(self.client_properties)
+        self.state_bytes += self._properties_bytes
 
     def release_memory(self) -> None:
         """Stop charging the connection's memory to ``owner``, and break the reference cycle with it."""

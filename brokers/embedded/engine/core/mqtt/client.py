@@ -291,7 +291,7 @@ class MqttFrontEnd:
                 f"and must not start with {' or '.join(reserved)}",
             )
         self.client_id = connection.client_id = request.client_id or f"mqtt-{connection.settings.token()}"
-        connection.client_properties = {"client_id": self.client_id, "connection_name": self.client_id}
+        connection.set_client_properties({"client_id": self.client_id, "connection_name": self.client_id})
         vhost = settings.vhost
         user = request.user or ""
         password: str | None = (request.password or b"").decode("utf-8", "surrogateescape")

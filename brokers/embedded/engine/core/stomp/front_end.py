@@ -294,7 +294,7 @@ class StompFrontEnd:
         self._send_interval_s = send_ms / 1000
         connection.tune(1, 0, ceil(min(filter(None, (receive_ms, send_ms)), default=0) / 1000))
         connection.protocol = f"{'Web ' if connection.is_websocket else ''}STOMP {self._version}"
-        connection.client_properties = {"product": "STOMP client"}
+        connection.set_client_properties({"product": "STOMP client"})
         password: str | None
         if "login" in headers:
             self._login = headers["login"]

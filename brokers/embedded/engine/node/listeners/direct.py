@@ -54,7 +54,7 @@ class DirectConnection:
         self._connection = connection = Connection(
             broker, settings, peer=peer, loopback=False, tls=False, now=scheduler.running_time()
         )
-        connection.client_properties = {"capabilities": {"connection.blocked": True}}
+        connection.set_client_properties({"capabilities": {"connection.blocked": True}})
         connection.is_direct = True
         connection.wake = self._has_output.set
         connection.report_error = _log_internal_error
