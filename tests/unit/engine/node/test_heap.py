@@ -48,4 +48,5 @@ def test_the_growth_of_the_heap_selects_the_collected_generations(
     young = weakref.ref(Connection())
     _growth = [object() for _ in range(growth_blocks)]
     asyncio.run(reclaimer.reclaim())
-    assert (young() is None, old() is None) == (frees_young, frees_old)
+    assert (young() is None) == frees_young
+    assert (old() is None) == frees_old
