@@ -29,7 +29,7 @@ from brokers.adapters.embedded.cluster import EmbeddedCluster
 from brokers.adapters.interfaces.administration import PermissionRow
 from brokers.adapters.interfaces.shovels import MOVE_PREFIX, PREFETCH, LinkKey
 from brokers.embedded.supervisor.child import terminate_with_parent
-from brokers.features.migration.mirror import STAND_IN_ARGUMENT
+from brokers.features.migration.usage import is_stand_in
 from mqconsole.paths import SOURCE_ROOT
 from tests.bench.rabbitmq import RabbitCluster
 from tests.cluster.harness import Cluster as EmbeddedNodes
@@ -251,11 +251,7 @@ class Site:
             names += [user.name for user in cluster.administration().users()]
             names += [row.name for row in cluster.topology().exchanges().rows if not row.auto_delete]
             queues = cluster.snapshot().queues
-            names += [
-                MOVE_PREFIX + item.name
-                for item in queues
-                if STAND_IN_ARGUMENT in item.arguments and not item.consumers
-            ]
+            names += [MOVE_PREFIX + item.name for item in queues if is_stand_in(item) and not item.consumers]
         return [name for name in names if name.startswith(MOVE_PREFIX)]
 
 
@@ -436,9 +432,15 @@ def test_consumers_switch_first_and_a_rollback_takes_over(site: Site) -> None:
     command = site.adopt(until_output="still connected")
     switch(new, *consumers)
     site.expect_delivery("messages flow to the embedded cluster", new)
+    late_subscriber = site.subscriber()
+    until(
+        lambda: any(is_stand_in(queue) and queue.consumers for queue in site.new.snapshot().queues),
+        "the embedded cluster has a stand-in, which the rollback must not take for an application's queue",
+    )
     kill(command)
 
     command = site.adopt("--roll-back", until_output="still connected")
+    late_subscriber.stop()
     switch(old, *consumers)
     kill(command)
     site.adopt("--roll-back")

@@ -34,8 +34,7 @@ from brokers.domain.health import Health
 from brokers.domain.types import ClusterUpdate, Queue, count_bytes, count_messages
 from brokers.features.migration.definitions import describe_conflicts, select_items
 from brokers.features.migration.links import link_warnings
-from brokers.features.migration.mirror import STAND_IN_ARGUMENT
-from brokers.features.migration.usage import list_clients
+from brokers.features.migration.usage import is_stand_in, list_clients
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.cluster_checks import format_names
 from brokers.system.environment import env
@@ -197,7 +196,7 @@ class Assessment:
         yield from _if_any(
             "blocker", "queue-type", text, (f"{item.type} ({queue_name(*item.key)})" for item in unsupported)
         )
-        queues = (queue for queue in self._queues if STAND_IN_ARGUMENT not in queue.arguments)
+        queues = (queue for queue in self._queues if not is_stand_in(queue))
         names = [*supported.unknown_queue_arguments(queues), *supported.unknown_routing_arguments(self.items)]
         names += (f"{name} (definitions)" for name in self._rabbitmq.content().list_unknown_sections())
         for item in self.items:

@@ -15,8 +15,8 @@ from brokers.domain.effects import Effect, side_effect
 from brokers.domain.health import Health
 from brokers.domain.types import Queue
 from brokers.features.migration.cursor import BridgeState, RemainingQueue
-from brokers.features.migration.mirror import STAND_IN_ARGUMENT, Mirror, VHostView, digest, stand_in_name
-from brokers.features.migration.usage import is_drained_by_migration, is_private
+from brokers.features.migration.mirror import Mirror, VHostView, digest, stand_in_name
+from brokers.features.migration.usage import is_drained_by_migration, is_private, is_stand_in
 from brokers.features.moves.controller import Route, State
 from brokers.features.moves.delays import DelayedExchange, count_delayed_messages, delay_risk
 from brokers.features.moves.direction import OPPOSITE, QueueHistory, Side
@@ -101,7 +101,7 @@ class VHostBridge:
             link.close()
         for cluster in self.clusters.values():
             for queue in cluster.snapshot().queues:
-                if queue.vhost == self.vhost and STAND_IN_ARGUMENT in queue.arguments:
+                if queue.vhost == self.vhost and is_stand_in(queue):
                     delete_stand_in(cluster, queue, if_empty=True)
 
     def list_expiring(self) -> Iterator[ExpiringQueue]:
@@ -207,9 +207,7 @@ class VHostBridge:
         old = pair.queues.get("old")
         new = pair.queues.get("new")
         behaviors = {side: self._views[side].behaviors[queue.name] for side, queue in pair.queues.items()}
-        stand_ins = frozenset(
-            side for side, queue in pair.queues.items() if STAND_IN_ARGUMENT in queue.arguments
-        )
+        stand_ins = frozenset(side for side, queue in pair.queues.items() if is_stand_in(queue))
         lasting = frozenset(side for side, queue in pair.queues.items() if is_drained_by_migration(queue))
         offsets = None
         if pair.shovel and pair.shovel.is_caught_up and phase.is_ending and old and old.led:
@@ -222,7 +220,7 @@ class VHostBridge:
             pair.queues,
             behaviors,
             pair.shovel,
-            lasting=lasting - stand_ins,
+            lasting=lasting,
             stand_ins=stand_ins,
             is_work_queue=pair.name in self._survey.work_queues,
             accepts_delay=bool(old and old.dead_letter_exchange is not None and is_accepted(delay_risk(old))),

@@ -21,14 +21,18 @@ from brokers.adapters.interfaces.topology import Binding, QueueBehavior, Resourc
 from brokers.domain.errors import NotFound, RequestRejected, TemporarilyUnavailable
 from brokers.domain.types import INTERNAL_PURPOSE, Queue
 from brokers.features.migration.definitions import CONSOLE_PREFIXES
-from brokers.features.migration.usage import is_drained_by_migration, is_private
+from brokers.features.migration.usage import (
+    STAND_IN_ARGUMENT,
+    is_drained_by_migration,
+    is_private,
+    is_stand_in,
+    is_temporary,
+)
 from brokers.features.moves.direction import OPPOSITE, Side
 from brokers.features.moves.driver import START_TIMEOUT_S
 from brokers.features.moves.planning import read_bindings, read_exchanges
 from brokers.system import clock
 
-STAND_IN_ARGUMENT: Final = "x-mqconsole-stand-in"
-"""Marks a stand-in. Brokers ignore an unknown argument when a client declares the queue again."""
 STAND_IN_EXPIRY_MS: Final = 600_000
 
 
@@ -51,7 +55,7 @@ class VHostView:
             for queue in queues
             if queue.vhost == vhost
             and not queue.mqtt_role
-            and (STAND_IN_ARGUMENT in queue.arguments or not queue.name.startswith(CONSOLE_PREFIXES))
+            and (is_stand_in(queue) or not queue.name.startswith(CONSOLE_PREFIXES))
         }
         self.exchanges = read_exchanges(self.topology, vhost)
         bindings = read_bindings(self.topology, vhost)
@@ -141,7 +145,7 @@ class Mirror:
             if name in target.exchanges:
                 destinations.append((ResourceKind.EXCHANGE, name))
         for name, queue in source.queues.items():
-            if queue.auto_delete or is_private(queue) or STAND_IN_ARGUMENT in queue.arguments:
+            if is_temporary(queue):
                 continue
             if name in target.queues:
                 yield digest("queue", name)

@@ -16,6 +16,8 @@ from brokers.adapters.statistics import total
 from brokers.domain.definition_items import SESSION_QUEUE
 from brokers.domain.types import INTERNAL_PURPOSE, Queue
 
+STAND_IN_ARGUMENT: Final = "x-mqconsole-stand-in"
+"""Marks a stand-in (see ``mirror``). Brokers ignore an unknown argument when a client declares the queue again."""
 _LINK_CONNECTION: Final = re.compile(
     r"Shovel (?P<shovel>.+)|Federation link (\(upstream: (?P<upstream>.+?),)?"
 )
@@ -65,9 +67,18 @@ def is_private(queue: Queue) -> bool:
     return queue.exclusive or has_reserved_name or INTERNAL_PURPOSE in queue.arguments
 
 
+def is_stand_in(queue: Queue) -> bool:
+    return STAND_IN_ARGUMENT in queue.arguments
+
+
+def is_temporary(queue: Queue) -> bool:
+    """Return whether ``queue`` lasts only as long as its clients, or stands in for such a queue."""
+    return is_private(queue) or queue.auto_delete or is_stand_in(queue)
+
+
 def is_drained_by_migration(queue: Queue) -> bool:
     """Return whether a migration empties ``queue``. Streams are copied, and the other exceptions stay behind."""
-    return not (is_private(queue) or queue.auto_delete or queue.mqtt_role or queue.type == "stream")
+    return not (is_temporary(queue) or queue.mqtt_role or queue.type == "stream")
 
 
 def count_drained_queues(cluster: Cluster, vhosts: Sequence[str]) -> list[Queue]:
