@@ -219,6 +219,32 @@ def test_invalid_declarations_are_refused(arguments: dict[str, object]) -> None:
         check_queue_arguments("queue 'q'", {"x-group-header": "key", **arguments})
 
 
+@pytest.mark.parametrize(
+    ("outcome", "arguments"),
+    [
+        (REQUEUE, {"delayed_retry_type": "all", "delayed_retry_min": 50}),
+        (REJECT, {"retry_attempts": 1, "retry_backoff": "50"}),
+    ],
+)
+def test_the_retry_delay_of_a_message_from_before_the_policy_does_not_block_an_older_one(
+    outcome: int, arguments: dict[str, object]
+) -> None:
+    queue = GroupedQueue(None, **arguments)
+    queue.consume(credit=10)
+    queue.send("a", "a")
+    assert queue.delivered() == [0, 1]
+    queue.settle(outcome, 0)
+    queue.set_policy("key")
+    queue.wait(50)
+    assert queue.delivered() == []
+    queue.settle(outcome, 1)
+    assert queue.delivered() == [0]
+    queue.wait(50)
+    assert queue.delivered() == []
+    queue.settle(ACK, 0)
+    assert queue.delivered() == [1]
+
+
 def test_a_stream_ignores_the_policy() -> None:
     assert resolve_settings({}, "stream", {"group-header": "key"}).group_header is None
 

@@ -374,7 +374,7 @@ class Dispatcher:
         """Withhold the just rejected or ready messages in ``ranges`` from delivery until ``unpark``."""
         for run in ranges:
             for subrun in self.settling.remove(*run) or self._withdraw(*run):
-                self.parked.add(*subrun)
+                self._make_parked(*subrun)
                 self._ready.seen.add(*subrun)
                 if self.scheduled is not None:
                     self.scheduled.undelivered.remove(*subrun)
@@ -414,10 +414,15 @@ class Dispatcher:
                 if self.scheduled is not None:
                     self.scheduled.undelivered.remove(*run)
             if park:
-                self.parked.add(*run)
+                self._make_parked(*run)
             else:
                 self._make_ready(*run)
         return released
+
+    def _make_parked(self, first: int, end: int) -> None:
+        self.parked.add(first, end)
+        if self.groups is not None:
+            self.groups.on_parked(first, end)
 
     def _make_ready(self, first: int, end: int, *, to_back: bool = False) -> None:
         if self.unready is not None:

@@ -137,6 +137,7 @@ class GroupScheduler:
         """Deliverable messages that were requeued behind the other ready messages."""
         self._removed: deque[Run] = deque()
         self._returned: deque[tuple[int, int, bool]] = deque()
+        self._parked: deque[Run] = deque()
         self._claimed: deque[Run] = deque(held.runs())
         self._inherited: dict[int, int] = {}
         """The group keys, by position, of unacked messages that this scheduler did not select for delivery.
@@ -165,6 +166,11 @@ class GroupScheduler:
         """Record that a consumer reported the messages at positions [first, end) as unacked."""
         self._claimed.append((first, end))
 
+    def on_parked(self, first: int, end: int) -> None:
+        """Record that the messages at positions [first, end) are no longer unacked, but not ready either."""
+        if self._inherited:
+            self._parked.append((first, end))
+
     def on_returned(self, first: int, end: int, to_back: bool) -> None:
         """Record that the messages at positions [first, end) are ready again."""
         self._returned.append((first, end, to_back))
@@ -184,7 +190,7 @@ class GroupScheduler:
 
     def next(self) -> Run | None:
         """Return the next consecutive deliverable messages, or None (see also ``is_behind``)."""
-        if (self._claimed or self._returned or self._removed) and not self._process_changes():
+        if not self._process_changes():
             return None
         while True:
             run = next(self._deliverable.runs(), None)
@@ -206,11 +212,13 @@ class GroupScheduler:
 
     def _process_changes(self) -> bool:
         """Process the recorded changes within the work limit. Return whether none remain."""
-        while self._claimed or self._returned or self._removed:
+        while self._claimed or self._parked or self._returned or self._removed:
             if not self._has_work_budget():
                 return False
             if self._claimed:
                 self._process_claimed(*self._claimed.popleft())
+            elif self._parked:
+                self._process_parked(*self._parked.popleft())
             elif self._returned:
                 first, end, to_back = self._returned.popleft()
                 if end - first > STEP_MESSAGES:
@@ -251,6 +259,13 @@ class GroupScheduler:
                     del self._inherited_counts[key]
                     if key in self._heads and self._heads[key] != position:
                         self._mark_deliverable(self._heads[key], key)
+
+    def _process_parked(self, first: int, end: int) -> None:
+        stop = min(end, first + STEP_MESSAGES)
+        if stop < end:
+            self._parked.appendleft((stop, end))
+        self._work_left -= stop - first
+        self._release_inherited(first, stop)
 
     def _process_returned(self, first: int, end: int, to_back: bool) -> None:
         self._work_left -= 8 * (end - first)
