@@ -144,7 +144,10 @@ async def connect_first(
     """Return the first connection that ``connect`` opens to one of ``addresses``, and ``discard`` any other.
 
     An address that drops packets delays the next one only briefly. If all fail, raise the first one's error.
+    Raise ``ResolutionError`` if there are no addresses.
     """
+    if not addresses:
+        raise ResolutionError("no address is known")
     if len(addresses) == 1:
         return await connect(addresses[0])
     attempts: list[asyncio.Future[T]] = []

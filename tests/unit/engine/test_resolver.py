@@ -95,6 +95,8 @@ def test_an_address_that_hangs_or_refuses_does_not_hide_the_next() -> None:
     )
     with pytest.raises(ConnectionRefusedError, match="refuses first"):
         virtual_time.run(resolver.connect_first(["refuses first", "refuses too"], connect, discarded.append))
+    with pytest.raises(resolver.ResolutionError, match="no address"):
+        virtual_time.run(resolver.connect_first([], connect, discarded.append))
     assert not discarded
 
 

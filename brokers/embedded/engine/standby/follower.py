@@ -164,7 +164,8 @@ class Follower(SiteComponent):
                 task.cancel()
 
     def _report_problem(self, problem: str) -> None:
-        if problem and problem != self.progress.problem:
+        # A round that was in progress during a promotion is expected to fail.
+        if problem and problem != self.progress.problem and self._site.role == "standby":
             _log.warning("the replication from the primary has stopped: %s", problem)
         self.progress = replace(self.progress, problem=problem)
 

@@ -65,6 +65,7 @@ MAX_SWITCHOVER_LAG_S: Final = 5.0
 """A switchover starts only below this recovery point, because clients wait while the standby catches up."""
 ACK_GRACE_S: Final = 1.0
 """Timeout in a switchover for the consumers' acks, and again for the commit of those acks."""
+NO_OTHER_SITE: Final = "this cluster has no other site; run 'mqconsole standby invite' to add a standby"
 
 _log = logging.getLogger(__name__)
 
@@ -123,7 +124,10 @@ class SiteApi(SiteComponent):
         return (site.key if credential == SITE else site.invitation_key).encode()
 
     def _client(self) -> SiteClient:
+        """Return the client for the other site. Raise ControlError if there is none, as after a detach."""
         site = self._site
+        if not site.key:
+            raise conflict(NO_OTHER_SITE)
         settings = site.other_addresses, SITE_REHEARSAL if site.is_rehearsal else SITE, site.key
         if self._site_client is None or self._site_client.settings != settings:
             if self._site_client is not None:
@@ -135,8 +139,8 @@ class SiteApi(SiteComponent):
         """Exchange reports with the other site, and return its report. Raises ControlError."""
         site = self._site
         client = self._client()
-        if not site.key or site.is_rehearsal:
-            raise conflict("this cluster has no other site; run 'mqconsole standby invite' to add a standby")
+        if site.is_rehearsal:
+            raise conflict(NO_OTHER_SITE)
         try:
             report = await client.send(api.SiteExchange(await self._report()))
         except ControlError as error:
