@@ -10,7 +10,7 @@ from typing import Any
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from tests.peers.differential.differences import DIFFERENCES, QUORUM_QUEUE, Mismatch, explain
-from tests.peers.differential.programs import Generator, Step
+from tests.peers.differential.programs import Generator, Publish, Step
 from tests.peers.differential.runner import shrink
 from tests.peers.differential.session import Message, Observation
 
@@ -61,3 +61,21 @@ def test_only_an_older_message_explains_another_redelivery() -> None:
     assert explain(Mismatch([QUORUM_QUEUE], redeliver(b"9", count=2), theirs)) == "quorum-requeue-order"
     for ours in (redeliver(b"11"), redeliver(b"10", count=2), redeliver(b"9", count=0), Observation()):
         assert explain(Mismatch([QUORUM_QUEUE], ours, theirs)) is None
+
+
+def test_only_a_burst_of_dead_letters_explains_more_than_one_message_above_the_max_length() -> None:
+    limit = {"x-queue-type": "quorum", "x-max-length": 3, "x-overflow": "reject-publish"}
+    target = Step(1, m.QueueDeclare("dead", durable=True, arguments=limit))
+    source = Step(1, m.QueueDeclare("q1", durable=True, arguments={"x-dead-letter-routing-key": "dead"}))
+    close = Step(1, m.ChannelClose(200, "", 0, 0))
+    publish = Step(1, Publish(m.BasicPublish("", "dead"), BasicProperties(), b""))
+
+    def explain_counts(program: Sequence[Step], ours: int, theirs: int) -> str | None:
+        observations = (Observation(queues={"dead": (count, 0)}) for count in (ours, theirs))
+        return explain(Mismatch(program, *observations))
+
+    assert explain_counts([target, source, close], ours=3, theirs=5) == "quorum-max-length"
+    assert explain_counts([target, source, close], ours=2, theirs=5) is None
+    assert explain_counts([target, source, close], ours=3, theirs=2) is None
+    assert explain_counts([target, source, publish], ours=3, theirs=5) is None
+    assert explain_counts([target, close], ours=3, theirs=5) is None

@@ -79,16 +79,32 @@ def _find_quorum_queues(mismatch: Mismatch) -> dict[str, m.QueueDeclare]:
     }
 
 
+def _is_burst(mismatch: Mismatch, queue: str) -> bool:
+    """Return whether the last step can send several messages to ``queue``, which only dead-lettering does."""
+    return not isinstance(mismatch.program[-1].action, Publish) and any(
+        isinstance(action, m.QueueDeclare) and action.arguments.get("x-dead-letter-routing-key") == queue
+        for _, action in mismatch.program
+    )
+
+
 def _rejects_at_max_length(mismatch: Mismatch) -> bool:
     ours = mismatch.ours
     theirs = mismatch.rabbitmq
+
+    def is_overshot(name: str) -> bool:
+        """RabbitMQ's queue accepts all messages that are in flight when it becomes full."""
+        messages, consumers = ours.queues[name]
+        their_messages, their_consumers = theirs.queues.get(name, (0, 0))
+        excess = their_messages - messages
+        return consumers == their_consumers and (excess == 1 or (excess > 1 and _is_burst(mismatch, name)))
+
     overshot = {
         name: ours.queues[name]
         for name, declaration in _find_quorum_queues(mismatch).items()
         if declaration.arguments.get("x-overflow") == "reject-publish"
         and name in ours.queues
         and ours.queues[name][0] == declaration.arguments.get("x-max-length")
-        and theirs.queues.get(name) == (ours.queues[name][0] + 1, ours.queues[name][1])
+        and is_overshot(name)
     }
     nacks = dict.fromkeys(theirs.confirms, False)
     return bool(overshot) and replace(theirs, queues=theirs.queues | overshot, confirms=nacks) == ours
