@@ -287,7 +287,7 @@ def measure_table(table: object) -> int:
         size += getsizeof(value)
         if isinstance(value, dict):
             pending += [*value, *value.values()]
-        elif isinstance(value, list):
+        elif isinstance(value, list | tuple):
             pending += value
     return size
 

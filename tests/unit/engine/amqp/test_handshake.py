@@ -110,6 +110,14 @@ def test_a_client_is_charged_for_its_properties_until_its_handshake_ends(respons
     assert connection.client_properties == {}
 
 
+def test_a_client_is_charged_for_its_password_while_it_is_checked() -> None:
+    client = AmqpDriver()
+    client.broker.hold = True
+    password = ("x" * 4000 + "\N{KEY}").encode()  # One such character makes each of them take four bytes.
+    client.receive(PROTOCOL_HEADER + method_frame(0, replace(START_OK, response=b"\0guest\0" + password)))
+    assert client.connection.owner.size > client.connection.fixed_bytes + 10_000
+
+
 def test_wrong_password_closes_socket_after_a_delay_without_the_capability() -> None:
     client = AmqpDriver()
     client.receive(handshake(replace(START_OK, client_properties={}, response=b"\0guest\0wrong")))

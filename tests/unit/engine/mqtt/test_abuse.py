@@ -24,6 +24,7 @@ from brokers.embedded.engine.core.queue_protocol.proxy_publishes import PublishB
 from brokers.embedded.engine.core.routing import router
 from brokers.embedded.engine.node.mqtt.sessions import MAX_COMMAND_WEIGHT, weigh
 from tests.sim.system.mqtt.codec import Codec, Packet, Type
+from tests.sim.system.mqtt.codec import Will as ClientWill
 from tests.unit.engine.amqp.recording import route
 from tests.unit.engine.mqtt.node import QUEUE, FakeSessionService
 
@@ -234,3 +235,11 @@ def test_a_subscribe_in_parts_reports_the_filters_that_were_stored(monkeypatch: 
         "a",
         "b",
     ]
+
+
+def test_a_client_is_charged_for_its_will_while_its_password_is_checked() -> None:
+    connection = FakeSessionService().connect()
+    will = ClientWill("status", bytes(60_000), qos=0, delay_s=0)
+    connection.receive(CODEC.connect("c", True, 0, 10, will), 0.0)
+    assert not connection.user
+    assert connection.owner.size > 60_000

@@ -273,6 +273,51 @@ def test_a_flood_is_bounded_and_only_wrong_passwords_are_throttled(
     run(scenario)
 
 
+def test_a_closed_connection_ends_its_waiting_login_but_not_the_request_at_the_backend(
+    run: Run, service: AuthService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_backend, "MAX_ACTIVE_PER_CLIENT", 1)
+
+    async def scenario(broker: Broker) -> None:
+        logins = broker.node.broker.logins
+        service.responding.clear()
+        sent = start_login(broker, "wrong", "sent")
+        await until(lambda: len(service.requests) == 1)
+        waiting = start_login(broker, "wrong", "waiting")
+        await until(lambda: len(logins.waiting) == 2)
+        for client in (sent, waiting):
+            client.socket.connection_lost(None)
+        await until(lambda: logins.failed == 1)
+        service.responding.set()
+        await until(lambda: logins.failed == 2)
+        assert [request["username"] for request in service.requests] == ["sent"]
+        assert logins.throttle.delay("sent", "127.0.0.1", 0) != 0
+        assert not logins.waiting
+
+    run(scenario)
+
+
+def test_a_wrong_password_counts_if_the_client_leaves_while_it_waits_for_the_next_backend(
+    run: Run, service: AuthService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_backend, "MAX_ACTIVE_PER_CLIENT", 1)
+
+    async def scenario(broker: Broker) -> None:
+        logins = broker.node.broker.logins
+        assert logins.chain is not None
+        limiter = logins.chain.http._limiters[True]
+        service.responding.clear()
+        start_login(broker, PASSWORD, "ada")
+        guesser = start_login(broker, "wrong", "guest")
+        await until(lambda: limiter._total_waiting == 2)
+        guesser.socket.connection_lost(None)
+        await until(lambda: logins.failed == 1)
+        assert logins.throttle.delay("guest", "127.0.0.1", 0) != 0
+        service.responding.set()
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("backend", ["http/internal", "oauth2/internal", "internal/http"])
 def test_separate_backends_must_both_accept(
     run: Run, service: AuthService, issuer: Issuer, monkeypatch: pytest.MonkeyPatch, backend: str

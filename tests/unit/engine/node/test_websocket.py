@@ -33,7 +33,7 @@ class Echo:
             return -len(line) - 1
         self.lines.append(line)
         if line == b"login":
-            self.connection.log_in("guest", "guest", "/", lambda: self.connection.write(b"welcome"))
+            self.connection.log_in("guest", "guest", "/", lambda: self.connection.write(b"welcome"), ())
         else:
             self.connection.write(line)
         return len(line) + 1

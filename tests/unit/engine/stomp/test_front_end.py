@@ -313,3 +313,15 @@ def test_an_http_request_of_a_web_page_does_not_log_in_implicitly() -> None:
     request = b"POST / HTTP/1.1\r\nHost: localhost:61613\r\n\r\n\0"
     assert client.replies(request, frame("SEND", destination="/topic/a")) == ["ERROR Illegal command"]
     assert client.published() == []
+
+
+@pytest.mark.parametrize(
+    "request_frame",
+    [frame("CONNECT", login="guest", passcode="x" * 60_000), frame("CONNECT", b"x" * 60_000)],
+    ids=["password", "body"],
+)
+def test_a_client_is_charged_for_its_frame_while_its_password_is_checked(request_frame: bytes) -> None:
+    client = StompDriver()
+    client.broker.hold = True
+    assert client.exchange(request_frame) == []
+    assert client.connection.owner.size > 60_000

@@ -188,6 +188,7 @@ class Connection:
         """True if the connection ends for a reason that the client has not caused."""
         self.client_properties: Table = {}
         self._properties_bytes = 0
+        self._login_bytes = 0
         self.channels: dict[int, Channel] = {}
         self.routes = RouteCache()
         self.counts = Counts()
@@ -353,9 +354,22 @@ class Connection:
         # A client that was refused can keep its socket open until the closing handshake times out.
         if self.owner.usage.name == BEFORE_LOGIN:
             size += self.fixed_bytes
-        elif not self.is_released:
-            return size + max(0, self.state_bytes + self._unacked_bytes - INCLUDED_STATE_BYTES)
-        return size + max(0, self._properties_bytes - INCLUDED_STATE_BYTES)
+            state_bytes = self._properties_bytes + self._login_bytes
+        elif self.is_released:
+            state_bytes = self._properties_bytes
+        else:
+            state_bytes = self.state_bytes + self._unacked_bytes
+        return size + max(0, state_bytes - INCLUDED_STATE_BYTES)
+
+    def authenticate(
+        self, user: str, password: str, done: CompletionCallback, request: Sequence[object] = ()
+    ) -> None:
+        """Ask the broker to check a login, which can take seconds.
+
+        The credentials and the other values that are held in ``request`` are charged until the client is admitted.
+        """
+        self._login_bytes = measure_table([user, password, *request])
+        self.broker.authenticate(self, user, password, done)
 
     def set_client_properties(self, properties: Table) -> None:
         """Keep the table that the client has sent. It is charged to ``owner`` even if the login fails."""

@@ -75,7 +75,7 @@ def _start_ok(connection: Connection, method: m.ConnectionStartOk) -> None:
         connection.send(m.ConnectionTune(settings.channel_max, settings.frame_max, settings.heartbeat))
 
     done = connection.stall(send_tune, connection.reject_login)
-    connection.broker.authenticate(connection, user, password, done)
+    connection.authenticate(user, password, done)
 
 
 def _tune_ok(connection: Connection, method: m.ConnectionTuneOk) -> None:

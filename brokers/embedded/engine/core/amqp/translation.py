@@ -157,11 +157,19 @@ class TranslatedConnection(Connection):
 
     # The front end's interface.
 
-    def log_in(self, user: str, password: str | None, vhost: str, on_open: Callable[[], None]) -> None:
+    def log_in(
+        self,
+        user: str,
+        password: str | None,
+        vhost: str,
+        on_open: Callable[[], None],
+        request: Sequence[object],
+    ) -> None:
         """Authenticate, open ``vhost`` and the channel, and call ``on_open``. Input waits, and a refusal fails.
 
         A ``password`` of None means that the client's certificate has identified ``user``. The front end can tell
-        the two kinds of refusal apart by ``user``, which is set only after authentication.
+        the two kinds of refusal apart by ``user``, which is set only after authentication. ``request`` has the
+        decoded values that the front end holds until ``on_open``, so that their memory is charged.
         """
 
         def open_vhost() -> None:
@@ -182,7 +190,7 @@ class TranslatedConnection(Connection):
             self.call_isolated(on_open)
 
         self.mechanism = EXTERNAL if password is None else "PLAIN"
-        self.broker.authenticate(self, user, password or "", self.stall(open_vhost, self.fail))
+        self.authenticate(user, password or "", self.stall(open_vhost, self.fail), [vhost, *request])
 
     def call(self, method: m.Method, then: Callable[[m.Method], None]) -> None:
         """Execute a synchronous AMQP method, and pass its reply to ``then``. Input waits, and an error fails.

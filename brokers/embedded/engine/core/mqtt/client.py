@@ -304,7 +304,8 @@ class MqttFrontEnd:
             elif settings.anonymous_login is not None:
                 user, password = settings.anonymous_login
         connection.heartbeat = request.keep_alive_s
-        connection.log_in(user, password, vhost, partial(self._resume_steps, self._connect(request)))
+        on_open = partial(self._resume_steps, self._connect(request))
+        connection.log_in(user, password, vhost, on_open, request.list_values())
 
     def _connect(self, request: packets.Connect) -> Steps:
         connection = self.connection

@@ -310,6 +310,13 @@ class Connect:
     user: str | None
     password: bytes | None
 
+    def list_values(self) -> list[object]:
+        """Return the values that can be large, for ``measure_table``."""
+        values: list[object] = [self.properties, self.user, self.password]
+        if (will := self.will) is not None:
+            values += [will.topic, will.payload, will.properties, will.encoded_properties]
+        return values
+
 
 def decode_connect(reader: Reader, level: int) -> Connect:
     """Decode CONNECT from its flags on (section 3.1)."""

@@ -257,7 +257,7 @@ class StompFrontEnd:
             # Any web page can send an HTTP request from the user's address, with frames in its body.
             if not (self._settings.has_implicit_connect and frame.command in _HANDLERS):
                 raise StompError("Illegal command", "You must log in using CONNECT first")
-            yield from self._log_in({}, is_implicit=True)
+            yield from self._log_in(frame, is_implicit=True)
         if self._version == "1.0":
             frame.headers = {name: value.lstrip() for name, value in frame.headers.items()}
         receipt = frame.headers.get("receipt")
@@ -278,9 +278,10 @@ class StompFrontEnd:
     def _connect(self, frame: Frame) -> Steps:
         if self._session:
             raise StompError("Bad CONNECT", "The client is already connected", is_fatal=True)
-        return self._log_in(frame.headers, is_implicit=False)
+        return self._log_in(frame, is_implicit=False)
 
-    def _log_in(self, headers: Headers, *, is_implicit: bool) -> Steps:
+    def _log_in(self, frame: Frame, *, is_implicit: bool) -> Steps:
+        headers = {} if is_implicit else frame.headers
         connection = self._connection
         settings = self._settings
         offered = {version.strip() for version in headers.get("accept-version", "1.0").split(",")}
@@ -328,7 +329,7 @@ class StompFrontEnd:
             if not is_implicit:
                 connection.write(encode_frame("CONNECTED", reply))
 
-        connection.log_in(self._login, password, self._vhost, on_open)
+        connection.log_in(self._login, password, self._vhost, on_open, [frame.headers, frame.body])
         yield
 
     def _disconnect(self, frame: Frame) -> Steps:

@@ -51,6 +51,12 @@ class _Attempt:
     http_deadline: float
     is_wrong: bool = False
     """True if a backend has rejected the password. An outage of a backend is not throttled as guessing."""
+    is_at_backend: bool = False
+    """True while the HTTP backend works on it. Canceling it then would evade the limits and the throttle."""
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self.connection is not None and self.connection.is_released
 
     @property
     def client_id(self) -> str | None:
@@ -81,10 +87,11 @@ class AuthChain:
         self._tasks: set[asyncio.Task[None]] = set()
         self.start(self._expire_routes())
 
-    def start(self, work: Coroutine[None, None, None]) -> None:
+    def start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = self._scheduler.loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     def close(self) -> None:
         for task in self._tasks:
@@ -130,22 +137,34 @@ class AuthChain:
         connection: ClientConnection | None,
     ) -> None:
         """Authenticate ``client`` and set its ``account``. Tokens are accepted only with a ``connection``."""
-
-        async def run() -> None:
-            try:
-                reason = await self._check_login(
-                    _Attempt(client, user, password, source, connection, deadline)
-                )
-            except BackendError as error:
-                reason = str(error)
-            finish = (
-                partial(self._logins.reject, client, user, reason, done) if reason else partial(done, None)
-            )
-            self.resume(finish if connection is None else partial(connection.call_isolated, finish))
-
         source = source_key(peer_host(client.peer))
         deadline = self._scheduler.loop.time() + HTTP_LOGIN_TIMEOUT_S
-        self.start(run())
+        attempt = _Attempt(client, user, password, source, connection, deadline)
+        task = self.start(self._log_in(attempt, done))
+        if connection is not None:
+            self._logins.waiting[connection] = partial(self._abandon, attempt, task, done)
+
+    async def _log_in(self, attempt: _Attempt, done: CompletionCallback) -> None:
+        try:
+            reason = await self._check_login(attempt)
+        except BackendError as error:
+            reason = str(error)
+        self._finish(attempt, reason, done)
+
+    def _abandon(self, attempt: _Attempt, task: asyncio.Task[None], done: CompletionCallback) -> None:
+        if not attempt.is_at_backend and task.cancel():
+            self._scheduler.loop.call_soon(self._finish, attempt, "the connection was closed", done)
+
+    def _finish(self, attempt: _Attempt, reason: str | None, done: CompletionCallback) -> None:
+        """Refuse the login for ``reason``, or accept it if there is none."""
+        answer = partial(done, None)
+        if reason:
+            answer = partial(self._logins.reject, attempt.client, attempt.user, reason, done)
+        if (connection := attempt.connection) is None:
+            self.resume(answer)
+        else:
+            self._logins.waiting.pop(connection, None)
+            self.resume(partial(connection.call_isolated, answer))
 
     async def _check_login(self, attempt: _Attempt) -> str | None:
         """Return why the login is refused, or None. The throttle counts the whole chain once."""
@@ -158,14 +177,17 @@ class AuthChain:
         async with self._attempts.slot((source, user)):
             is_accepted = False
             delay_s = throttle.delay(user, source, clock())
-            if delay_s is not None:
-                for backend in self.backends:
-                    is_accepted = is_accepted or await self._try_backend(attempt, backend)
-            if is_accepted or attempt.is_wrong:
-                delay_s = throttle.record(user, source, clock(), is_correct=is_accepted)
+            try:
+                if delay_s is not None:
+                    for backend in self.backends:
+                        is_accepted = is_accepted or await self._try_backend(attempt, backend)
+            finally:
+                # A client that leaves while the next backend is slow has learned that its guess was wrong.
+                if is_accepted or attempt.is_wrong:
+                    delay_s = throttle.record(user, source, clock(), is_correct=is_accepted)
         if delay_s is None:
             return "too many failed attempts"
-        await asyncio.sleep(delay_s)
+        await asyncio.sleep(0 if attempt.is_abandoned else delay_s)
         if self._metadata.state.users.get(user) != internal:
             return "the user was changed during the login"
         return None if is_accepted else f"not accepted by {', '.join(self.backends)}"
@@ -175,12 +197,12 @@ class AuthChain:
         connection = attempt.connection
         tokens = self._broker.token_logins
         user = attempt.user
-        if connection is not None:
-            if connection.is_released:
-                return False
-            if tokens is not None:  # The previous backend may have accepted a token, but not authorized it.
-                tokens.forget(connection)
-                connection.token = None
+        if attempt.is_abandoned:
+            return False
+        if connection is not None and tokens is not None:
+            # The previous backend may have accepted a token, but not authorized it.
+            tokens.forget(connection)
+            connection.token = None
         tags: Sequence[str] | None = None
         if authn == "internal":
             tags = () if await self._check_internal(attempt) else None
@@ -230,9 +252,19 @@ class AuthChain:
         if attempt.client_id is not None:
             parameters["client_id"] = attempt.client_id
         remaining_s = attempt.http_deadline - self._scheduler.loop.time()
+
+        def on_send() -> None:
+            attempt.is_at_backend = True
+
         verdict = await self.http.ask(
-            "user", parameters, attempt.source, uses_cache=name == "cached_http", max_wait_s=remaining_s
+            "user",
+            parameters,
+            attempt.source,
+            uses_cache=name == "cached_http",
+            max_wait_s=remaining_s,
+            on_send=on_send,
         )
+        attempt.is_at_backend = False
         if verdict is None:
             return None
         attempt.is_wrong |= not verdict.is_allowed

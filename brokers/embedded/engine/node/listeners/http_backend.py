@@ -125,10 +125,11 @@ class HttpBackend:
         *,
         uses_cache: bool,
         max_wait_s: float = inf,
+        on_send: Callable[[], None] | None = None,
     ) -> Verdict | None:
         """Return the decision at ``path`` (user, vhost, resource or topic), or log a failure and return None.
 
-        Requests with the same ``client`` share a part of the limits.
+        Requests with the same ``client`` share a part of the limits. ``on_send`` is called when the wait ends.
         """
         query = urlencode(parameters, errors="surrogateescape")
         is_login = path == "user"
@@ -140,6 +141,8 @@ class HttpBackend:
             async with asyncio.timeout(timeout_s), self._limiters[is_login].slot(client):
                 if uses_cache and (cached := self._cache.get(key)):  # An equal request was ahead of this one.
                     return cached
+                if on_send is not None:
+                    on_send()
                 verdict = _parse_verdict(await self._fetch(self._urls[path], query), allows_tags=is_login)
         except (OSError, BackendError, h11.ProtocolError) as error:
             reason = "invalid HTTP" if isinstance(error, h11.ProtocolError) else str(error) or repr(error)

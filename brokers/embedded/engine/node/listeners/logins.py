@@ -8,6 +8,7 @@ import secrets
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Protocol
 
@@ -65,6 +66,8 @@ class Logins:
         self._guest_check: tuple[str, asyncio.Future[bool] | None] = ("", None)
         """The last checked password hash of guest, and whether it is that of the default password."""
         self._console_logins: dict[ClientConnection, bytes] = {}
+        self.waiting: dict[ClientConnection, Callable[[], None]] = {}
+        """Ends the wait of a login when its connection closes, because nothing is charged for its request then."""
         self._loop = loop
         self.succeeded = 0
         self.failed = 0
@@ -117,7 +120,7 @@ class Logins:
         elif user in self._loopback_users and not client.loopback:
             self.reject(client, user, "loopback only", done)
         elif client.mechanism != EXTERNAL:
-            self._check_password(client, user, password, done)
+            self._check_password(client, user, password, done, connection)
         elif user in self._metadata.state.users:
             done(None)
         else:
@@ -149,6 +152,8 @@ class Logins:
 
     def forget(self, connection: ClientConnection) -> None:
         self._console_logins.pop(connection, None)
+        if (end_wait := self.waiting.pop(connection, None)) is not None:
+            end_wait()
 
     def revoked_connections(self) -> list[ClientConnection]:
         """Return the console's open connections whose password is no longer accepted."""
@@ -169,7 +174,12 @@ class Logins:
         return count_and_complete
 
     def _check_password(
-        self, client: LoginOrigin, user: str, password: str, done: CompletionCallback
+        self,
+        client: LoginOrigin,
+        user: str,
+        password: str,
+        done: CompletionCallback,
+        connection: ClientConnection | None,
     ) -> None:
         source = source_key(peer_host(client.peer))
         started = self._loop.time()
@@ -183,7 +193,7 @@ class Logins:
             if delay_s is None:
                 self.reject(client, user, "too many failed attempts", done)
             elif delay_s:
-                self._loop.call_later(delay_s, answer, is_correct)
+                self._delay(delay_s, partial(answer, is_correct), connection)
             else:
                 answer(is_correct)
 
@@ -196,6 +206,26 @@ class Logins:
                 self.reject(client, user, "wrong user or password", done)
 
         self.verify(user, password, source, conclude)
+
+    def _delay(self, delay_s: float, answer: Callable[[], None], connection: ClientConnection | None) -> None:
+        """Call ``answer`` after ``delay_s``, or as soon as ``connection`` is closed and cannot see the answer."""
+        if connection is None:
+            self._loop.call_later(delay_s, answer)
+            return
+
+        def finish() -> None:
+            self.waiting.pop(connection, None)
+            answer()
+
+        if connection.is_released:
+            answer()
+        else:
+            timer = self._loop.call_later(delay_s, finish)
+            self.waiting[connection] = partial(self._answer_early, timer, answer)
+
+    def _answer_early(self, timer: asyncio.TimerHandle, answer: Callable[[], None]) -> None:
+        timer.cancel()
+        self._loop.call_soon(answer)
 
     def _password_hash(self, user: str) -> str:
         account = self._metadata.state.users.get(user)
