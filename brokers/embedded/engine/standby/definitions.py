@@ -135,7 +135,7 @@ class StandbyDefinitions(SiteComponent):
             self._retry_at = self._scheduler.now() + self._retry_delay_s
         failures = islice(self._failures.items(), MAX_LISTED_FAILURES)
         listed = tuple(f"{name:.500}: {reason:.500}" for name, reason in failures)
-        if listed != self._site.failed_definitions:
+        if listed != self._site.failed_definitions and self._site.role == "standby":
             _log.warning("definitions that the standby cannot replicate: %s", "; ".join(listed[:3]) or "none")
             await self._change_site(self._site, {"failed_definitions": listed})
 

@@ -264,6 +264,8 @@ class Follower(SiteComponent):
         self._is_acknowledged = False
         self._unsent = set()
         poll = await self._client().send(api.SitePoll(site.epoch, request))
+        if (self._site.role, self._site.epoch) != (site.role, site.epoch):
+            raise conflict("the role or the epoch of this site changed during a poll")
         if poll.report.format > self._peers.format:
             raise conflict("the primary uses a newer cluster format; upgrade all nodes of this site")
         known = self._led_groups
