@@ -79,3 +79,6 @@ def test_only_a_burst_of_dead_letters_explains_more_than_one_message_above_the_m
     assert explain_counts([target, source, close], ours=3, theirs=2) is None
     assert explain_counts([target, source, publish], ours=3, theirs=5) is None
     assert explain_counts([target, close], ours=3, theirs=5) is None
+    consume = Step(1, m.BasicConsume("dead", "c"))
+    for theirs in (4, 5):  # This broker would have lost requeued messages.
+        assert explain_counts([target, source, consume, close], ours=3, theirs=theirs) is None

@@ -79,8 +79,23 @@ def _find_quorum_queues(mismatch: Mismatch) -> dict[str, m.QueueDeclare]:
     }
 
 
+def _may_requeue(mismatch: Mismatch, queue: str) -> bool:
+    """Return whether the last step can return messages to ``queue``, which may exceed its max length on both."""
+    replies = (reply for replies in mismatch.ours.replies.values() for reply in replies)
+    ends_connection = any(isinstance(reply, m.ConnectionClose) for reply in replies)
+    last = mismatch.program[-1]
+    if isinstance(last.action, Publish) and not _error(mismatch.ours):
+        return False
+    return any(
+        isinstance(action, m.BasicConsume | m.BasicGet)
+        and action.queue in (queue, "")
+        and (ends_connection or channel == last.channel)
+        for channel, action in mismatch.program
+    )
+
+
 def _is_burst(mismatch: Mismatch, queue: str) -> bool:
-    """Return whether the last step can send several messages to ``queue``, which only dead-lettering does."""
+    """Return whether the last step can send several new messages to ``queue``, which only dead-lettering does."""
     return not isinstance(mismatch.program[-1].action, Publish) and any(
         isinstance(action, m.QueueDeclare) and action.arguments.get("x-dead-letter-routing-key") == queue
         for _, action in mismatch.program
@@ -105,6 +120,7 @@ def _rejects_at_max_length(mismatch: Mismatch) -> bool:
         and name in ours.queues
         and ours.queues[name][0] == declaration.arguments.get("x-max-length")
         and is_overshot(name)
+        and not _may_requeue(mismatch, name)
     }
     nacks = dict.fromkeys(theirs.confirms, False)
     return bool(overshot) and replace(theirs, queues=theirs.queues | overshot, confirms=nacks) == ours
