@@ -318,6 +318,24 @@ def test_a_wrong_password_counts_if_the_client_leaves_while_it_waits_for_the_nex
     run(scenario)
 
 
+def test_a_wrong_password_counts_if_the_client_leaves_while_its_hash_is_computed(
+    run: Run, service: AuthService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(broker: Broker) -> None:
+        logins = broker.node.broker.logins
+        checks: list[Callable[[], None]] = []
+        verify = logins.verify
+        monkeypatch.setattr(logins, "verify", lambda *arguments: checks.append(partial(verify, *arguments)))
+        guesser = start_login(broker, "wrong", "guest")
+        await until(lambda: len(checks) == 1)
+        guesser.socket.connection_lost(None)
+        checks.pop()()
+        await until(lambda: logins.failed == 1)
+        assert logins.throttle.delay("guest", "127.0.0.1", 0) != 0
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("backend", ["http/internal", "oauth2/internal", "internal/http"])
 def test_separate_backends_must_both_accept(
     run: Run, service: AuthService, issuer: Issuer, monkeypatch: pytest.MonkeyPatch, backend: str

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Callable
 from functools import partial
 
@@ -325,3 +326,16 @@ def test_a_client_is_charged_for_its_frame_while_its_password_is_checked(request
     client.broker.hold = True
     assert client.exchange(request_frame) == []
     assert client.connection.owner.size > 60_000
+
+
+def test_a_waiting_login_holds_no_more_than_it_is_charged() -> None:
+    client = StompDriver()
+    client.broker.hold = True
+    request_frame = frame("CONNECT", accept_version=",".join(["1.2", *map(str, range(10_000))]))
+    tracemalloc.start()
+    try:
+        assert client.exchange(request_frame) == []
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert 40_000 < held_bytes < client.connection.owner.size

@@ -281,6 +281,11 @@ class StompFrontEnd:
         return self._log_in(frame, is_implicit=False)
 
     def _log_in(self, frame: Frame, *, is_implicit: bool) -> Steps:
+        # A suspended generator keeps its variables, and only the frame and the credentials are charged.
+        self._start_login(frame, is_implicit=is_implicit)
+        yield
+
+    def _start_login(self, frame: Frame, *, is_implicit: bool) -> None:
         headers = {} if is_implicit else frame.headers
         connection = self._connection
         settings = self._settings
@@ -330,7 +335,6 @@ class StompFrontEnd:
                 connection.write(encode_frame("CONNECTED", reply))
 
         connection.log_in(self._login, password, self._vhost, on_open, [frame.headers, frame.body])
-        yield
 
     def _disconnect(self, frame: Frame) -> Steps:
         connection = self._connection

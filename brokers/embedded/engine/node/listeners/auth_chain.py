@@ -52,7 +52,7 @@ class _Attempt:
     is_wrong: bool = False
     """True if a backend has rejected the password. An outage of a backend is not throttled as guessing."""
     is_at_backend: bool = False
-    """True while the HTTP backend works on it. Canceling it then would evade the limits and the throttle."""
+    """True while a backend checks the password. Canceling that would evade its limits and the throttle."""
 
     @property
     def is_abandoned(self) -> bool:
@@ -237,14 +237,16 @@ class AuthChain:
         if attempt.client.mechanism == EXTERNAL:
             return True
         results: asyncio.Queue[bool] = asyncio.Queue()
+        attempt.is_at_backend = True
         self._logins.verify(attempt.user, attempt.password, attempt.source, results.put_nowait)
         is_correct = await results.get()
+        attempt.is_at_backend = False
         attempt.is_wrong |= not is_correct
         return is_correct
 
     async def _ask_http_backend(self, attempt: _Attempt, user: str, name: str) -> list[str] | None:
         """Return the user's tags, or None if the login is not accepted."""
-        if not user or len(user) > MAX_NAME_CHARS or not user.isprintable():
+        if attempt.is_abandoned or not user or len(user) > MAX_NAME_CHARS or not user.isprintable():
             return None
         parameters = {"username": user}
         if attempt.client.mechanism != EXTERNAL:

@@ -11,6 +11,7 @@ from base64 import b64encode
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Hashable, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from math import inf
 from typing import Final, Generic, NamedTuple, TypeVar
 from urllib.parse import SplitResult, unquote_to_bytes, urlencode, urlsplit
@@ -131,9 +132,12 @@ class HttpBackend:
 
         Requests with the same ``client`` share a part of the limits. ``on_send`` is called when the wait ends.
         """
-        query = urlencode(parameters, errors="surrogateescape")
+        # The query can be three times as large as the parameters, so it is not held during the wait.
+        encode_query = partial(urlencode, parameters, errors="surrogateescape")
         is_login = path == "user"
-        key = hmac.digest(self._cache_secret, f"{path}?{query}".encode(), "sha256")
+        key = b""
+        if uses_cache:
+            key = hmac.digest(self._cache_secret, f"{path}?{encode_query()}".encode(), "sha256")
         if uses_cache and (cached := self._cache.get(key)):
             return cached
         timeout_s = min(self._timeout_s, max_wait_s)
@@ -143,7 +147,8 @@ class HttpBackend:
                     return cached
                 if on_send is not None:
                     on_send()
-                verdict = _parse_verdict(await self._fetch(self._urls[path], query), allows_tags=is_login)
+                body = await self._fetch(self._urls[path], encode_query())
+                verdict = _parse_verdict(body, allows_tags=is_login)
         except (OSError, BackendError, h11.ProtocolError) as error:
             reason = "invalid HTTP" if isinstance(error, h11.ProtocolError) else str(error) or repr(error)
             unauthenticated_log.error("the request to auth_http.%s_path failed: %s", path, reason)
