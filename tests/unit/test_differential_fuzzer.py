@@ -10,7 +10,7 @@ from typing import Any
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.properties import BasicProperties
 from tests.peers.differential.differences import DIFFERENCES, QUORUM_QUEUE, Mismatch, explain
-from tests.peers.differential.programs import Generator, Publish, Step
+from tests.peers.differential.programs import Generator, Publish, Settle, Step
 from tests.peers.differential.runner import shrink
 from tests.peers.differential.session import Message, Observation
 
@@ -82,3 +82,17 @@ def test_only_a_burst_of_dead_letters_explains_more_than_one_message_above_the_m
     consume = Step(1, m.BasicConsume("dead", "c"))
     for theirs in (4, 5):  # This broker would have lost requeued messages.
         assert explain_counts([target, source, consume, close], ours=3, theirs=theirs) is None
+
+
+def test_only_a_nack_of_several_messages_explains_an_older_dead_letter() -> None:
+    def explain_bodies(ours: bytes, theirs: bytes, *, multiple: bool) -> str | None:
+        properties = BasicProperties(headers={"x-last-death-reason": "rejected"})
+        observations = (
+            Observation({1: [Message(m.BasicGetEmpty(), properties, body)]}) for body in (ours, theirs)
+        )
+        nack = Step(1, Settle(m.BasicNack(0, multiple=multiple, requeue=False), 0))
+        return explain(Mismatch([nack], *observations))
+
+    assert explain_bodies(b"1", b"2", multiple=True) == "dead-letter-order"
+    assert explain_bodies(b"2", b"1", multiple=True) is None
+    assert explain_bodies(b"1", b"2", multiple=False) is None

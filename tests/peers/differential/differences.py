@@ -220,8 +220,27 @@ def _is_quorum_redelivery(item: m.Method | Message) -> TypeGuard[Message]:
     return isinstance(item, Message) and bool((item.properties.headers or {}).get("x-delivery-count"))
 
 
+def _is_rejected(item: m.Method | Message) -> TypeGuard[Message]:
+    headers = (item.properties.headers or {}) if isinstance(item, Message) else {}
+    return headers.get("x-last-death-reason") == "rejected"
+
+
 def _redeliver_in_publish_order(mismatch: Mismatch) -> Observation:
-    """Return RabbitMQ's observation with our redeliveries, if the first one that differs is an older message."""
+    return _prefer_older_messages(mismatch, _is_quorum_redelivery)
+
+
+def _dead_letter_in_publish_order(mismatch: Mismatch) -> Observation:
+    """Adjust only after a nack of several messages. Single ones are dead-lettered in the order of rejection."""
+    methods = (action.method for _, action in mismatch.program if isinstance(action, Settle))
+    if any(isinstance(method, m.BasicNack) and method.multiple and not method.requeue for method in methods):
+        return _prefer_older_messages(mismatch, _is_rejected)
+    return mismatch.rabbitmq
+
+
+def _prefer_older_messages(
+    mismatch: Mismatch, is_selected: Callable[[m.Method | Message], TypeGuard[Message]]
+) -> Observation:
+    """Return RabbitMQ's observation with our selected messages, if the first one that differs is older."""
 
     def list_items(observation: Observation) -> list[m.Method | Message]:
         channels = (*sorted(observation.replies.items()), *sorted(observation.deliveries.items()))
@@ -229,7 +248,7 @@ def _redeliver_in_publish_order(mismatch: Mismatch) -> Observation:
 
     # The body of a message is its number in the program.
     ours, theirs = (
-        list(filter(_is_quorum_redelivery, list_items(observation)))
+        list(filter(is_selected, list_items(observation)))
         for observation in (mismatch.ours, mismatch.rabbitmq)
     )
     our_numbers = [int(message.body or 0) for message in ours]
@@ -237,9 +256,7 @@ def _redeliver_in_publish_order(mismatch: Mismatch) -> Observation:
     if len(ours) != len(theirs) or our_numbers >= their_numbers:
         return mismatch.rabbitmq
     replacements = iter(ours)
-    return _map_items(
-        mismatch.rabbitmq, lambda item: next(replacements) if _is_quorum_redelivery(item) else item
-    )
+    return _map_items(mismatch.rabbitmq, lambda item: next(replacements) if is_selected(item) else item)
 
 
 QUORUM_QUEUE = Step(1, m.QueueDeclare("q1", durable=True, arguments={"x-queue-type": "quorum"}))
@@ -340,6 +357,27 @@ DIFFERENCES = (
             Step(2, m.BasicQos(prefetch_count=1)),
             Step(2, m.BasicConsume("q1", "c")),
             Step(2, Settle(m.BasicReject(0, requeue=True), 0)),
+        ],
+    ),
+    Difference(
+        "dead-letter-order",
+        Adjustment(_dead_letter_in_publish_order),
+        [
+            Step(1, m.QueueDeclare("dead", durable=True)),
+            Step(
+                1,
+                m.QueueDeclare(
+                    "q1",
+                    durable=True,
+                    arguments={"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"},
+                ),
+            ),
+            Step(1, Publish(m.BasicPublish("", "q1"), BasicProperties(), b"1")),
+            Step(1, Publish(m.BasicPublish("", "q1"), BasicProperties(), b"2")),
+            Step(1, m.BasicConsume("q1", "c")),
+            Step(1, Settle(m.BasicReject(0, requeue=True), 0)),
+            Step(1, Settle(m.BasicNack(0, multiple=True, requeue=False), 1)),
+            Step(1, m.BasicGet("dead")),
         ],
     ),
     Difference(
