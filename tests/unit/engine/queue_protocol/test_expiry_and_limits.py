@@ -468,6 +468,20 @@ def test_message_requeued_into_a_full_queue_is_dropped_before_redelivery() -> No
     assert queue.state.messages == 1
 
 
+@pytest.mark.parametrize("limit", ["max_length", "max_length_bytes"])
+def test_a_full_quorum_queue_offers_requeued_messages_to_a_waiting_consumer(limit: str) -> None:
+    queue = Queue(queue_type="quorum", **{limit: 1})
+    queue.consume(credit=4)
+    queue.publish(b"a")
+    queue.publish(b"b")
+    assert queue.delivered() == [0, 1]
+    queue.settle(REQUEUE, 0, 1)
+    assert queue.delivered() == [0, 1]
+    queue.leader.receive(NODE, m.Detach(1, 1, True))
+    queue.run_until_idle()
+    assert queue.state.messages == 1
+
+
 def test_zero_max_length_delivers_only_to_a_waiting_consumer() -> None:
     queue = Queue(max_length=0)
     queue.publish(b"a")

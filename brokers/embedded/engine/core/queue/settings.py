@@ -104,6 +104,11 @@ class QueueSettings:
     """The delay before a requeued message is delivered again."""
     requeues_to_back: bool = False
     """True if a message that a client requeues goes behind the ready messages."""
+    drops_before_redelivery: bool = True
+    """True if ``drop-head`` applies to requeued messages even though a consumer is waiting for them.
+
+    RabbitMQ's classic queues do that, and its quorum queues deliver first.
+    """
     has_priority_tiers: bool = False
     """True if the queue distinguishes normal and high priority, as a quorum queue of RabbitMQ 4.2 does."""
     single_active: bool = False
@@ -240,6 +245,7 @@ def _read_settings(arguments: Arguments, type_: str, policy: Mapping[str, object
         delayed_retry=delayed_retry,
         # Without a limit, a message that always fails would otherwise block the queue forever.
         requeues_to_back=type_ == "quorum" and limit is None,
+        drops_before_redelivery=type_ != "quorum",
         has_priority_tiers=type_ == "quorum" and not reader.limit("max-priority"),
         retry_attempts=reader.limit("retry-attempts") or 0,
         retry_backoff=reader.backoff(),

@@ -98,7 +98,7 @@ class ExpiryAndLimits:
         self.is_queue_expired = False
         """True once the queue has been unused for its ``x-expires`` period."""
         self.may_exceed_limit = False
-        """Set after a requeue. As in RabbitMQ, excess messages are dropped before any more are delivered."""
+        """Set after a requeue, if excess messages are to be dropped before any more are delivered."""
         self.is_over_share = False
         """True while a replica exceeds its share of the memory. The node sets it, and must then run the leader."""
         self.should_drop_keys = False

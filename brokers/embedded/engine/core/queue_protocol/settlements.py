@@ -224,7 +224,7 @@ class Settlements:
                 [(first, end)], park or is_delayed, seen=reason is not ReturnReason.UNSENT
             )
             self._recorder.record(event, receiver, requeued)
-            self._limits.may_exceed_limit = True
+            self._limits.may_exceed_limit = self._limits.settings.drops_before_redelivery
             if reason is ReturnReason.FAILED and not self._limits.skips_counts:
                 self._failed_deliveries += requeued
             if is_delayed:
