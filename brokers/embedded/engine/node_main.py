@@ -84,8 +84,7 @@ async def serve(config: ClusterConfig, me: NodeConfig) -> int:
     except (StorageError, OSError, ConfigError) as error:
         print(f"{me.name} cannot start: {error}", file=sys.stderr)
         return 2
-    reclaimer = HeapReclaimer()
-    node.scheduler.periodic_work.append((reclaimer.reclaim, RECLAIM_INTERVAL_S))
+    node.scheduler.periodic_work.append((HeapReclaimer().reclaim, RECLAIM_INTERVAL_S))
     node.scheduler.periodic_work.append((trim_small_heap, SMALL_HEAP_TRIM_INTERVAL_S))
     node.scheduler.periodic_work.append((node.id_indexer.update, UPDATE_INTERVAL_S))
     maintenance: asyncio.Task[None] | None = None
@@ -98,7 +97,7 @@ async def serve(config: ClusterConfig, me: NodeConfig) -> int:
         await asyncio.wait([starting, stop, failed], return_when=asyncio.FIRST_COMPLETED)
         if starting.done():
             starting.result()
-            reclaimer.freeze()
+            gc.freeze()  # The objects of the startup stay alive, and would only lengthen each collection.
             gc.callbacks.append(node.scheduler.on_garbage_collection)
             await asyncio.wait([stop, failed, maintenance_done], return_when=asyncio.FIRST_COMPLETED)
             if maintenance.done():

@@ -377,16 +377,8 @@ async def encode_cooperatively(message: dict[str, Any], key: str, content: objec
     """
     placeholder = f"rows-{secrets.token_hex(16)}"
     long_lists: list[list[Any]] = []
-
-    def extract_lists(value: object, depth: int) -> object:
-        if isinstance(value, list) and len(value) > ROWS_PER_SLICE:
-            long_lists.append(list(value))
-            return placeholder
-        if isinstance(value, dict) and depth:
-            return {name: extract_lists(item, depth - 1) for name, item in value.items()}
-        return value
-
-    frame = encode({**message, key: extract_lists(content, 2)})  # An export has its lists at depth 2.
+    outline = _extract_long_lists(content, 2, placeholder, long_lists)  # An export has its lists at depth 2.
+    frame = encode({**message, key: outline})
     if not long_lists:
         return frame
     line, _, data = frame.partition(b"\n")
@@ -398,6 +390,20 @@ async def encode_cooperatively(message: dict[str, Any], key: str, content: objec
             await asyncio.sleep(0)
         parts += b"]", text
     return check_line_length(b"".join([*parts, b"\n"])) + data
+
+
+def _extract_long_lists(value: object, depth: int, placeholder: str, long_lists: list[list[Any]]) -> object:
+    """Return ``value`` with ``placeholder`` instead of each long list, and append copies to ``long_lists``."""
+    # As a recursive closure, this function would be a reference cycle that retains the rows of every response.
+    if isinstance(value, list) and len(value) > ROWS_PER_SLICE:
+        long_lists.append(list(value))
+        return placeholder
+    if isinstance(value, dict) and depth:
+        return {
+            name: _extract_long_lists(item, depth - 1, placeholder, long_lists)
+            for name, item in value.items()
+        }
+    return value
 
 
 async def _next_change(changes: AsyncIterator[dict[str, Any]]) -> dict[str, Any] | None:

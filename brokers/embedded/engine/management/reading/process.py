@@ -78,14 +78,15 @@ class Reader:
             try:
                 return self._exchange(job, view)
             except (OSError, EOFError, pickle.UnpicklingError) as error:
-                failure = error
+                # The exception itself would form a cycle with this frame, which keeps the view's files open.
+                failure = repr(error)
                 is_starved = isinstance(error, TimeoutError) and not self.has_normal_priority
                 _log.log(
                     logging.INFO if is_starved else logging.WARNING, "replacing the reader process: %r", error
                 )
                 self._stop()
                 self._normal_priority_until = time.monotonic() + NORMAL_PRIORITY_S
-        raise unavailable(f"the process that reads messages failed twice ({failure!r}); see the node's log")
+        raise unavailable(f"the process that reads messages failed twice ({failure}); see the node's log")
 
     def _exchange(self, job: Callable[[LogView], Result], view: LogView) -> Result:
         process, connection = self._child or self._start()
