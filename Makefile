@@ -193,7 +193,7 @@ bench-console: $(VENV)/.dev-installed $(ASSETS) $(TRANSLATIONS)
 soak: test-programs
 	$(BIN)/python -m tests.soak $(ARGS)
 
-LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
+LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.15 --generate-hashes \
 	--no-emit-index-url --no-emit-find-links --custom-compile-command "make lock"
 
 lock: $(VENV)/.dev-installed

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-if (sys.platform, sys.implementation.name) != ("linux", "cpython") or sys.version_info[:2] > (3, 14):
+if (sys.platform, sys.implementation.name) != ("linux", "cpython") or sys.version_info[:2] != (3, 15):
     sys.exit(
-        "mqconsole needs Linux and CPython 3.11 to 3.14. Run it in a container instead "
+        "mqconsole needs Linux and CPython 3.15. Run it in a container instead "
         "(see docs/getting-started/containers.md):\n"
         "    make image && docker run --publish 127.0.0.1:5672:5672 --publish 127.0.0.1:15672:15672 mqconsole"
     )

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from types import MappingProxyType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from django.conf import settings
 from django.contrib.auth.models import Group
@@ -464,10 +464,7 @@ class DatabaseIdentity(models.Model):
         return f"generation {self.generation} at {self.location}"
 
 
-Record = TypeVar("Record", bound=models.Model)
-
-
-class ScopedQuerySet(models.QuerySet[Record]):
+class ScopedQuerySet[Record: models.Model](models.QuerySet[Record]):
     """The only way to read events, alerts, rules and silences for a user. See tests/unit/test_scoped_reads.py."""
 
     @property

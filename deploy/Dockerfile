@@ -1,13 +1,11 @@
 # The mqconsole image (docs/getting-started/containers.md). Build it from the repository root with "make image".
 # Behind a proxy that intercepts TLS, add: --secret id=ca-bundle,src=/etc/ssl/certs/ca-certificates.crt
-ARG BASE_IMAGE=python:3.11-slim-bookworm
+ARG BASE_IMAGE=python:3.15-slim-bookworm
 
 FROM ${BASE_IMAGE} AS extensions
 WORKDIR /src
-# A base image with Debian's own Python has its headers in a separate package.
 RUN apt-get -qq update \
-    && apt-get -qq install -y --no-install-recommends gcc libc6-dev \
-        $(test -e /usr/local/include/python3*/Python.h || echo libpython3-dev) >/dev/null
+    && apt-get -qq install -y --no-install-recommends gcc libc6-dev >/dev/null
 COPY requirements/compile.lock .
 RUN --mount=type=secret,id=ca-bundle \
     if [ -s /run/secrets/ca-bundle ]; then export PIP_CERT=/run/secrets/ca-bundle; fi \
@@ -80,7 +78,7 @@ RUN apt-get -qq update \
 COPY --from=dependencies /staging/ /
 # The base image has no bytecode for the standard library, and a read-only container cannot cache any.
 RUN python -m compileall -q -j 0 \
-    -x '/(tests|python3[.0-9]*/test|idlelib|lib2to3|pip|setuptools|tkinter|twisted/(conch|mail|words))/' \
+    -x '/(tests|python3[.0-9]*/test|idlelib|pip|setuptools|tkinter|twisted/(conch|mail|words))/' \
     $(python -c 'from sysconfig import get_path; print(get_path("stdlib"), get_path("purelib"))')
 # The names, IDs and modes are those of RabbitMQ's image. Every UID can write to a new volume.
 RUN groupadd --system --gid 999 rabbitmq \

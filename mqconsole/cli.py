@@ -315,7 +315,7 @@ def _run_with_django(subcommand: Subcommand, arguments: list[str]) -> None:
         if subcommand.name != "changepassword":
             raise
         _fail("no password was entered. Run this command in a terminal, such as with 'docker exec -it'.")
-    except (OperationalError, ProgrammingError):
+    except OperationalError, ProgrammingError:
         if problem := _diagnose_database():
             _fail(problem)
         raise

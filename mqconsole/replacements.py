@@ -58,7 +58,7 @@ def record_replacements() -> None:
                 if marker.exists():
                     events.record_services_restart(socket.gethostname())
                     marker.unlink()
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             continue  # Its process is running, or has just stopped.
 
 

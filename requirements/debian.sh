@@ -91,7 +91,6 @@ else
     have curl || missing="$missing curl"
     have systemd-analyze || missing="$missing systemd"
     have gcc || missing="$missing gcc libc6-dev"
-    ls /usr/include/python3*/Python.h >/dev/null 2>&1 || missing="$missing python3-dev"
     have git || missing="$missing git"
     have podman || missing="$missing podman"
     have containerd || missing="$missing containerd"

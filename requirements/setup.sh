@@ -1,7 +1,7 @@
 #!/bin/sh
 # Creates the virtual environment $1 if it is missing or broken, and installs the lock file $2 into it.
 # Further arguments are options of "pip install".
-# On Debian and Ubuntu, it also installs python3-venv if necessary, which requires root or passwordless sudo.
+# On Debian and Ubuntu, it also installs python3.15-venv if necessary, which requires root or passwordless sudo.
 # PYTHON selects the interpreter. An unsupported platform is refused before anything is installed.
 set -eu
 
@@ -25,7 +25,7 @@ Nothing was installed. To run mqconsole in a container instead (see docs/getting
 # The locked dependencies lack wheels for other interpreters. A Python built from source can lack the modules.
 check_python() {
     "$1" -c 'import platform, sys, sysconfig
-if platform.python_implementation() != "CPython" or not (3, 11) <= sys.version_info[:2] <= (3, 14):
+if platform.python_implementation() != "CPython" or sys.version_info[:2] != (3, 15):
     sys.exit("it is %s %s" % (platform.python_implementation(), platform.python_version()))
 if sys.maxsize < 2**32 or sysconfig.get_config_var("Py_GIL_DISABLED"):
     sys.exit("it is a 32-bit or free-threaded build")
@@ -43,7 +43,7 @@ is_usable() {
 # Prefer the distribution's Python. pyenv builds are usually unoptimized and run the broker about a third slower.
 find_python() {
     for check in is_usable is_supported; do
-        for candidate in ${PYTHON:-/usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11}; do
+        for candidate in ${PYTHON:-/usr/bin/python3.15 python3.15 python3}; do
             if "$check" "$candidate"; then
                 echo "$candidate"
                 return
@@ -51,7 +51,7 @@ find_python() {
         done
     done
     refuse "cannot use ${PYTHON:-python3}: $(check_python "${PYTHON:-python3}" 2>&1 | tail -n 1)
-Install CPython 3.11 to 3.14, or select one: make PYTHON=/path/to/python3"
+Install CPython 3.15, or select one: make PYTHON=/path/to/python3"
 }
 
 as_root() {
@@ -80,7 +80,9 @@ if ! { [ -x "$venv/bin/python" ] && is_supported "$venv/bin/python" \
             >/dev/null
     fi
     echo "setup: creating the virtual environment $venv"
-    "$python" -m venv --clear "$venv"
+    # During an upgrade, the old release's processes still import from the directory of their Python version in lib.
+    rm -rf "${venv:?}/bin" "$venv"/.*-installed "$venv/lib/python3.15"
+    "$python" -m venv "$venv"
 fi
 
 echo "setup: installing $lock (this can take a minute or two)"

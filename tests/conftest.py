@@ -154,7 +154,7 @@ def virtual_clock() -> Iterator[VirtualClock]:
 @pytest.fixture(scope="session")
 def compiled_engine(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A value for ``MQCONSOLE_ENGINE``. Compiling takes minutes, so one worker does it for all."""
-    require_program("gcc", "gcc python3-dev")
+    require_program("gcc", "gcc")
     with _lock_shared_path(tmp_path_factory, "build") as directory, pytest.MonkeyPatch.context() as patch:
         patch.setenv("CFLAGS", "-O0")  # This saves a third of the build time.
         return engine_builder.build(EngineBuilds(directory=directory))
@@ -208,3 +208,11 @@ def django_db_modify_db_settings(
 def django_db_keepdb() -> bool:
     """Use the copied database without migrating it again."""
     return SQLITE
+
+
+@pytest.fixture
+def no_automatic_collections() -> Iterator[None]:
+    """Keep objects in reference cycles alive until the test collects them."""
+    gc.disable()
+    yield
+    gc.enable()

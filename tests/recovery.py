@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import TypeVar
 
 from brokers.backup_storage.archive.recovery import ArchiveReader
 
 Contents = dict[str, list[bytes]]
-T = TypeVar("T")
 
 
-def run_generator(work: Generator[object, None, T]) -> T:
+def run_generator[T](work: Generator[object, None, T]) -> T:
     """Exhaust a generator and return its return value."""
     while True:
         try:

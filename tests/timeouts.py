@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 WAIT_TIMEOUT_S: Final = 240.0
 """The default timeout in seconds. It is generous because shared machines sometimes stall for a minute."""
 
 
-def until(condition: Callable[[], T | None], description: str) -> T:
+def until[T](condition: Callable[[], T | None], description: str) -> T:
     """Poll ``condition`` and return its first true value. Raise ``AssertionError`` on timeout."""
     if _is_on_virtual_time_loop():
         raise RuntimeError(

@@ -9,7 +9,7 @@ from django.urls import URLPattern, URLResolver, get_resolver, reverse
 
 
 def patterns(
-    resolver: URLResolver | None = None, parent_converters: tuple[str, ...] = ()
+    resolver: URLResolver | None = None, parent_converters: tuple[tuple[str, Any], ...] = ()
 ) -> Iterator[tuple[URLPattern, Any]]:
     """Yield every URL pattern except Django admin's, with its path converters by name."""
     for entry in (resolver or get_resolver()).url_patterns:

@@ -57,7 +57,7 @@ jobs:
           fi
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: azure/setup-helm@v4
       - uses: docker/setup-qemu-action@v3
       - id: buildx

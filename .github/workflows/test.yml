@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 60
     # The integration tier needs Debian 12's packages, and root for network namespaces and Podman.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --privileged --init --shm-size=1g
       # Podman cannot keep its layers on the container's overlay file system.
       volumes: [/tmp]
@@ -32,6 +32,9 @@ jobs:
           # Tests read the history of the regression seeds, and run the commit of the previous release.
           fetch-depth: 0
       - run: git config --system --add safe.directory '*'
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

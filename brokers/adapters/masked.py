@@ -299,9 +299,8 @@ class _MaskedBrowser(MessageBrowser):
         limit = options["count"]
         size = MAX_SEARCH_PAGE_SIZE
         while True:
-            page = self._browser.scan(
-                queue, sent, **options | {"count": size, "max_bytes": DEFAULT_PREVIEW_BYTES}
-            )
+            options |= {"count": size, "max_bytes": DEFAULT_PREVIEW_BYTES}
+            page = self._browser.scan(queue, sent, **options)
             gaps = Counter(page.search_gaps)
             matches = self._masker.search(key, page.messages, selection.search, gaps)
             if len(matches) <= limit:

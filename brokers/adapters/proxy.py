@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar, cast
-
-T = TypeVar("T")
+from typing import cast
 
 
 @dataclass(frozen=True, eq=False)
@@ -20,6 +18,6 @@ class _Proxy:
         return getattr(self._adapter, name) if method is None else partial(method, self._adapter)
 
 
-def override(adapter: T, **methods: Callable[..., object]) -> T:
+def override[T](adapter: T, **methods: Callable[..., object]) -> T:
     """Return a proxy for ``adapter`` with ``methods`` replaced. Each receives ``adapter`` as its first argument."""
     return cast(T, _Proxy(adapter, methods))

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
-
-Number = TypeVar("Number", int, float)
 
 
-def total(values: Iterable[Number | None]) -> Number | None:
+def total[Number: (int, float)](values: Iterable[Number | None]) -> Number | None:
     """Return the sum of ``values``, or None if any of them is unknown."""
     result: Number = 0
     for value in values:

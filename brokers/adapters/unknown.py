@@ -32,6 +32,6 @@ class UnknownCluster(Adapter):
     def transfer_leadership(self, vhost: str, name: str, target: str | None) -> NoReturn:
         raise RequestRejected(self._reason)
 
-    async def watch(self) -> AsyncGenerator[ClusterUpdate, None]:
+    async def watch(self) -> AsyncGenerator[ClusterUpdate]:
         yield ClusterUpdate(lost=self._reason)
         await asyncio.Event().wait()  # There are never further updates.

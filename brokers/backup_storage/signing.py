@@ -6,13 +6,11 @@ import hmac
 import json
 import re
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from brokers.backup_storage.errors import BackupError, KeyMismatch
 from brokers.backup_storage.keys import Keys
 from brokers.text.translatable import gettext as _
-
-T = TypeVar("T")
 
 MAX_UNVERIFIED_BYTES: Final = 1 << 20
 """A larger document is verified before it is parsed, because parsing can take 30 times its size in memory."""
@@ -67,7 +65,7 @@ def find_key_id(raw: bytes) -> str:
     return start[1].decode() if (start := _ENVELOPE_START.match(raw)) else ""
 
 
-def verify_document(
+def verify_document[T](
     raw: bytes,
     keys: Keys,
     parse: Callable[[Any], T],

@@ -126,7 +126,7 @@ class Store:
         try:
             self._files.invalidate_cache(self._root)
             paths = self._files.ls(self._root, detail=False)  # ``exists`` would turn any error into False
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
         except OSError as error:
             raise self._listing_error(error) from error

@@ -3,14 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import TypeVar
-
-Yielded = TypeVar("Yielded")
-Transformed = TypeVar("Transformed")
-Result = TypeVar("Result")
 
 
-def map_yields(
+def map_yields[Yielded, Result, Transformed](
     generator: Generator[Yielded, None, Result], transform: Callable[[Yielded], Transformed]
 ) -> Generator[Transformed, None, Result]:
     """Yield ``transform(item)`` for each item of ``generator``, and return its return value."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.core.management.base import BaseCommand, CommandError
 
@@ -18,7 +18,7 @@ from brokers.domain.errors import ClusterError
 from brokers.framework.operations import OPERATION_TYPES, runner
 from brokers.framework.operations.base import BackgroundOperation, OperationType, Plan
 from brokers.framework.operations.filters import filter_lines
-from brokers.framework.operations.parameters import P, parse_parameters
+from brokers.framework.operations.parameters import Parameters, parse_parameters
 from brokers.framework.operations.risks import describe_effects
 from brokers.framework.operations.selection import MessageParameters, parse_headers
 from brokers.framework.operations.stored_plan import StoredPlan
@@ -85,9 +85,6 @@ class BackupSelectionOptions(Options):
         return build_selection(self.queue, self.delayed)
 
 
-ClusterOptionsT = TypeVar("ClusterOptionsT", bound=ClusterOptions)
-
-
 class ClusterCommand(BaseCommand):
     """A command that acts on one cluster. It asks for no confirmation, and exits with status 1 on failure."""
 
@@ -113,7 +110,7 @@ class ClusterCommand(BaseCommand):
         with without_info_logs():
             run_handler(options)
 
-    def set_cluster_handler(
+    def set_cluster_handler[ClusterOptionsT: ClusterOptions](
         self,
         parser: ArgumentParser,
         options_class: type[ClusterOptionsT],
@@ -147,7 +144,7 @@ class ClusterCommand(BaseCommand):
         except KeyboardInterrupt:
             raise Interrupted("The command was stopped.") from None
 
-    def confirm_or_preview(
+    def confirm_or_preview[P: Parameters](
         self,
         kind: OperationType[P, Any],
         cluster: Cluster,
@@ -189,14 +186,16 @@ class QueueCommand(ClusterCommand):
         add_run_options(parser, rate_unit="messages")
 
     @staticmethod
-    def queue_parameters(
+    def queue_parameters[P: Parameters](
         kind: OperationType[P, Any], options: QueueOptions, queue: str, /, **values: object
     ) -> P:
         """Return the validated parameters for ``queue`` in the virtual host of ``--vhost``."""
         return parameters_from_options(kind, options, vhost=options.vhost, name=queue, **values)
 
 
-def parameters_from_options(kind: OperationType[P, Any], options: Options, **values: object) -> P:
+def parameters_from_options[P: Parameters](
+    kind: OperationType[P, Any], options: Options, **values: object
+) -> P:
     """Validate the options from ``add_parameter_options``, plus public ``values``. Raises ``ValueError``."""
     return parse_parameters(kind, read_parameter_options(kind.parameter_model, options) | values)
 
@@ -296,7 +295,7 @@ def raise_unless_done(operation: Operation) -> None:
     raise CommandError("\n".join((summary, *unlisted)), returncode=PARTIAL_EXIT_STATUS if is_partial else 1)
 
 
-def plan_and_run(kind: OperationType[P, Any], cluster: Cluster, params: P) -> Operation:
+def plan_and_run[P: Parameters](kind: OperationType[P, Any], cluster: Cluster, params: P) -> Operation:
     """Plan and run an operation. Raises ``ClusterError`` if it is rejected, ``CommandError`` if it fails."""
     operation = runner.plan_and_confirm(kind, cluster, params)
     run_operation(operation)

@@ -11,7 +11,7 @@ from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 DEST_PREFIX: Final = "param_"
 """The argparse ``dest`` prefix that separates an operation's parameters from a command's own options."""
@@ -25,16 +25,13 @@ class Options:
     """The options of ``add_parameter_options`` that were given. The operation's parameter model validates them."""
 
 
-OptionsT = TypeVar("OptionsT", bound=Options)
-
-
 @dataclass(frozen=True)
-class Handler(Generic[OptionsT]):
+class Handler[OptionsT: Options]:
     options_class: type[OptionsT]
     run: Callable[[OptionsT], None]
 
 
-def set_handler(
+def set_handler[OptionsT: Options](
     parser: ArgumentParser, options_class: type[OptionsT], run: Callable[[OptionsT], None]
 ) -> None:
     """Make ``run`` handle the command lines of ``parser``. A subcommand's handler overrides that of its command."""
@@ -60,7 +57,7 @@ def without_info_logs() -> Iterator[None]:
         root.setLevel(level)
 
 
-def read_options(options_class: type[OptionsT], parsed: Mapping[str, Any]) -> OptionsT:
+def read_options[OptionsT: Options](options_class: type[OptionsT], parsed: Mapping[str, Any]) -> OptionsT:
     values = {field.name: parsed[field.name] for field in fields(options_class) if field.name in parsed}
     parameters = {
         dest.removeprefix(DEST_PREFIX): value

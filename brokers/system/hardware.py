@@ -14,7 +14,7 @@ def machine_boot_id() -> int:
     """Return an ID for the current boot of the machine, or 0 if it is not available."""
     try:
         return int(BOOT_ID_PATH.read_text(encoding="ascii").replace("-", ""), 16) >> 65
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

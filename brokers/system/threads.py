@@ -5,13 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
-from typing import TypeVar
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
-def map_concurrently(function: Callable[[T], R], items: Sequence[T], max_threads: int) -> list[R]:
+def map_concurrently[T, R](function: Callable[[T], R], items: Sequence[T], max_threads: int) -> list[R]:
     """Return the results in the order of ``items``. Each call has the caller's context variables."""
     thread_count = min(max_threads, len(items))
     if thread_count <= 1:

@@ -176,6 +176,6 @@ def _text_codec(name: str) -> str:
     try:
         b"\0".decode(name, "ignore")  # rejects codecs that do not produce text, such as zlib
         codec = codecs.lookup(name).name
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return ""
     return "" if codec in _QUADRATIC_CODECS else codec

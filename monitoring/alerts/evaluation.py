@@ -141,7 +141,7 @@ def _evaluate_cluster(
                 findings[rule.pk] = _with_trend_start_times(
                     cluster, rule, findings[rule.pk], open_alerts.get(rule.pk, OpenAlerts()), snapshot.at
                 )
-        except (ValueError, ArithmeticError, KeyError):
+        except ValueError, ArithmeticError, KeyError:
             logger.exception("Cannot evaluate rule %s for cluster %s", rule, cluster)
     return findings
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from functools import cache
-from typing import Final, TypeVar
+from typing import Final
 
 from brokers.adapters.interfaces.clients import Consumer
 from brokers.adapters.interfaces.dead_letters import DeadLetterQueue
@@ -106,15 +106,12 @@ def list_dead_letter_queues(cluster: Cluster) -> Sequence[DeadLetterQueue]:
     return (result and result.value) or ()
 
 
-_Sample = TypeVar("_Sample", RecentSample, ConsumedSample, UnconsumedSample)
-
-
 def _read_histories(cluster: Cluster, queues: Sequence[Queue], at: float) -> dict[QueueKey, History]:
     """Return the history of each queue. One query serves all, because each has a fixed cost."""
 
-    def read(
-        selected: Sequence[Queue], span_s: int, step_s: int, sample_type: type[_Sample]
-    ) -> dict[QueueKey, list[_Sample]]:
+    def read[Sample: (RecentSample, ConsumedSample, UnconsumedSample)](
+        selected: Sequence[Queue], span_s: int, step_s: int, sample_type: type[Sample]
+    ) -> dict[QueueKey, list[Sample]]:
         metrics = sample_type._fields
         keys = {subject_of_queue(*queue.key): queue.key for queue in selected}
         series = store.window(cluster.pk, "queue", metrics, at - span_s, at, step_s, keys) if keys else {}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
@@ -15,11 +15,8 @@ ONSET_ERROR_S: Final = 3 * STEP_S
 """A change can be noticed this long after the estimated start of its effect."""
 RATE_WINDOW_S: Final = 60.0
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-def remember(recent: dict[K, V], key: K, value: V, max_size: int) -> None:
+def remember[K, V](recent: dict[K, V], key: K, value: V, max_size: int) -> None:
     """Store ``value`` as the newest item of ``recent``, and remove the oldest item beyond ``max_size``."""
     recent.pop(key, None)
     recent[key] = value

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Final, TypeVar
+from typing import Final
 
 from django.db.models import Q
 
@@ -44,8 +44,6 @@ SAVE_INTERVAL_S: Final = 60.0
 """A collector that is killed loses this much of the flows' history."""
 MAX_SAVE_TIME_RATIO: Final = 0.01
 MAX_PLANS: Final = 200
-
-_Keyed = TypeVar("_Keyed", Route, BindingChange)
 
 
 class FlowObserver:
@@ -183,7 +181,7 @@ class FlowObserver:
         return set(silences.values_list("subject", flat=True))
 
 
-def _mask_key(masking: Masking, row: _Keyed) -> _Keyed:
+def _mask_key[Keyed: (Route, BindingChange)](masking: Masking, row: Keyed) -> Keyed:
     return replace(row, key=masking.mask_for(row.vhost).apply_to_text(row.key))
 
 

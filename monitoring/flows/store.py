@@ -6,7 +6,7 @@ import json
 import logging
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from django.db import transaction
@@ -24,8 +24,6 @@ logger = logging.getLogger(__name__)
 
 MAX_AGE_S: Final = 6 * STEP_S
 """Older problems are unknown: they neither raise nor resolve an alert."""
-
-T = TypeVar("T")
 
 
 class _StoredMemory(msgspec.Struct):
@@ -78,7 +76,7 @@ def _encode(value: object) -> bytes:
     return zlib.compress(json.dumps(msgspec.to_builtins(value), separators=(",", ":")).encode(), 1)
 
 
-def _decode(data: bytes | memoryview, value_type: type[T]) -> T | None:
+def _decode[T](data: bytes | memoryview, value_type: type[T]) -> T | None:
     try:
         return msgspec.convert(json.loads(zlib.decompress(data)), value_type, str_keys=True) if data else None
     except (zlib.error, ValueError, msgspec.ValidationError) as error:

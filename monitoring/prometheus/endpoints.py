@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Set
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final, TypeVar
+from typing import Final
 
 from django.db import Error
 
@@ -39,7 +39,6 @@ from monitoring.prometheus.queues import (
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 FAMILIES: Final = tuple(dict.fromkeys((*OBJECT_FAMILIES, EXTRA_QUEUE_FAMILY, REPLICA_FAMILY, *NODE_FAMILIES)))
 """The families that ``/metrics/detailed`` accepts."""
@@ -179,7 +178,7 @@ class ClusterExporter(Exporter):
         # Without the counts of one node, Prometheus would take the lower sums for a counter reset.
         return [] if any(listing.silent for listing in listings) else listings
 
-    def _read(self, kind: str, list_objects: Callable[[], list[Listing[T]]]) -> list[T]:
+    def _read[T](self, kind: str, list_objects: Callable[[], list[Listing[T]]]) -> list[T]:
         """Fetch the objects to export. A cluster error gives an empty list, so that the scrape still succeeds."""
         try:
             listings = list_objects()

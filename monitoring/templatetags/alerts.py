@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 from zoneinfo import ZoneInfo
 
 from django import template
@@ -43,7 +43,6 @@ from monitoring.timeseries.views.events import (
 )
 
 register = template.Library()
-T = TypeVar("T")
 for formatter in (condition, format_metric_value, rule_name, scope, format_rule_value):
     register.filter(formatter.__name__, formatter)
 
@@ -126,7 +125,7 @@ def problem_list(context: template.Context, cluster: Cluster) -> ProblemList:
     return list_problems(cluster, state, page)
 
 
-def _cached(context: template.Context, key: object, compute: Callable[[], T]) -> T:
+def _cached[T](context: template.Context, key: object, compute: Callable[[], T]) -> T:
     """Return ``compute()``, cached on a live page, which renders several times per second."""
     page = context.get("page")
     return page.memoize(key, compute) if isinstance(page, Page) else compute()

@@ -79,7 +79,7 @@ def start_watchers() -> None:
     try:
         for cluster in Cluster.objects.all():
             get_watcher(cluster)
-    except (Error, LookupError):
+    except Error, LookupError:
         logger.exception("Cannot start the cluster watchers; each will start when one of its pages is opened")
     finally:
         connection.close()

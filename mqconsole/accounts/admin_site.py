@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import wraps
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from django.contrib.admin import AdminSite
 from django.contrib.auth.views import redirect_to_login
@@ -29,8 +29,6 @@ Users sign in by username and not by email, second-factor keys must stay secret,
 the settings.
 """
 
-AnyView = TypeVar("AnyView", bound=Callable[..., Any])
-
 
 class ConsoleAdminSite(AdminSite):
     """The project's admin site. Every change requires recent authentication."""
@@ -50,7 +48,7 @@ class ConsoleAdminSite(AdminSite):
         """Check the manage permission instead of ``is_staff``, so that access follows the admin role."""
         return request.user.is_active and request.user.has_perm(MANAGE)
 
-    def admin_view(self, view: AnyView, cacheable: bool = False) -> AnyView:
+    def admin_view[AnyView: Callable[..., Any]](self, view: AnyView, cacheable: bool = False) -> AnyView:
         """Require re-authentication before each change, and before showing forms that cannot be resubmitted."""
 
         @wraps(view)

@@ -32,7 +32,7 @@ class SharedCache(BaseCache):
             return signing.loads(
                 CacheEntry.objects.exclude(expires__lte=time.time()).get(pk=pk).value, salt=pk
             )
-        except (CacheEntry.DoesNotExist, signing.BadSignature):
+        except CacheEntry.DoesNotExist, signing.BadSignature:
             return default
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from django.contrib.auth.mixins import PermissionRequiredMixin
 from django.http import HttpRequest
@@ -13,10 +13,8 @@ from django.utils.deprecation import MiddlewareMixin
 from brokers.framework.permissions.authorization import UNDECLARED_ACCESS_MESSAGE, AccessDenied
 from brokers.framework.ui.base import ClusterView
 
-Route = TypeVar("Route", URLPattern, URLResolver)
 
-
-def any_signed_in_user(route: Route) -> Route:
+def any_signed_in_user[Route: (URLPattern, URLResolver)](route: Route) -> Route:
     """Declare that ``route``, with all URLs below it, needs no role: it concerns only the user's own account."""
     if isinstance(route, URLResolver):
         for child in route.url_patterns:

@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from django.conf import settings
 from django.core.cache import cache, caches
@@ -40,10 +40,10 @@ attempt_failed = Signal()
 failures_suppressed = Signal()
 """Sent when ``MAX_AUDITED_FAILURES`` is reached, after which ``attempt_failed`` is suppressed for a while."""
 
-Result = TypeVar("Result")
 
-
-def attempt(request: HttpRequest | None, username: str, check: Callable[[], Result | None]) -> Result | None:
+def attempt[Result](
+    request: HttpRequest | None, username: str, check: Callable[[], Result | None]
+) -> Result | None:
     """Run a password or code ``check``, unless too many attempts have failed. It must return None on failure.
 
     Return the result of ``check``, or None if it was not called. ``username`` must be exactly the name that

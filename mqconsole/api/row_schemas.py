@@ -11,20 +11,20 @@ from functools import cache, partial, reduce
 from itertools import pairwise
 from operator import or_
 from types import UnionType
-from typing import Any, Final, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 
 from pydantic import Field, create_model
 from pydantic.config import JsonDict
 
 from mqconsole.api.base import ResponseSchema
 
-Schema = TypeVar("Schema", bound=ResponseSchema)
-
 _SCHEMAS: Final[dict[type, type[ResponseSchema]]] = {}
 """The schema of each dataclass. Declare it before the schemas that contain it."""
 
 
-def with_fields_of(row_type: type, hidden: Collection[str] = ()) -> Callable[[type[Schema]], type[Schema]]:
+def with_fields_of[Schema: ResponseSchema](
+    row_type: type, hidden: Collection[str] = ()
+) -> Callable[[type[Schema]], type[Schema]]:
     """Add the fields of the dataclass ``row_type``, except the ``hidden`` ones, to the decorated schema.
 
     All of them are required, and their docstrings become their descriptions.

@@ -262,7 +262,7 @@ def read_heads(path: Path, verification: Verification | None = None) -> Iterator
         try:
             entry = json.loads(line)
             yield int(entry["seq"]), str(entry["digest"])
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             if verification is not None:
                 verification.add_problem(f"line {number} of {path.name} is corrupt")
 

@@ -32,7 +32,7 @@ def find_rabbitmq_data(environment: Mapping[str, str] = os.environ, volume: Path
             try:
                 if not RABBITMQ_NODE_FILES.isdisjoint(os.listdir(directory)):
                     return directory
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
             except PermissionError:
                 if directory != base:  # Only RabbitMQ creates names such as rabbit@host here.

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from itertools import permutations
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, TypeVar
+from typing import Final
 
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control import api
@@ -40,8 +40,6 @@ from tests.bench.results import INTERPRETED
 from tests.cluster.machines import Machine, Machines
 from tests.cpu_quota import cpu_group
 from tests.timeouts import WAIT_TIMEOUT_S, until
-
-C = TypeVar("C", bound="Cluster")
 
 USER: Final = "shop"
 PASSWORD: Final = "applications"
@@ -255,7 +253,7 @@ class Embedded(Cluster):
     def _name(self, number: int) -> str:
         return ClusterConfig.load(self.machines[number].home).local_nodes[0].name
 
-    def _send(self, command: api.Command[api.Result]) -> api.Result:
+    def _send[Result](self, command: api.Command[Result]) -> Result:
         with self.machines[0].inside():
             return ControlClient.from_config(ClusterConfig.load(self.machines[0].home)).send(command)
 
@@ -351,7 +349,7 @@ BROKERS: Final[dict[str, type[Cluster]]] = {"mqconsole": Embedded, "rabbitmq": R
 
 
 @contextmanager
-def start_cluster(create: Callable[[Machines], C], logs: Path) -> Iterator[C]:
+def start_cluster[C: "Cluster"](create: Callable[[Machines], C], logs: Path) -> Iterator[C]:
     """Start a cluster, and move this thread to the clients' machine. At the end, copy the nodes' logs."""
     with (
         TemporaryDirectory(prefix="applications-") as home,

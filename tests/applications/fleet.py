@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 from urllib.parse import urlsplit
 
 import pika
@@ -29,8 +29,6 @@ from tests.applications.dependency import Dependency, WorkerId
 from tests.applications.judge import Outcome, Period, VoidRun
 from tests.applications.records import PRODUCER, Kind, Record, RecordReader, append
 from tests.timeouts import WAIT_TIMEOUT_S
-
-T = TypeVar("T")
 
 JOB_TYPES: Final = ("plain", "delayed", "plain", "retried", "plain", "result")
 """An application whose framework has no delays or no results runs these types like plain jobs."""
@@ -304,7 +302,7 @@ class Fleet:
         jobs = judge.count_by_job(self.records())
         return {name for name, job in jobs.items() if judge.is_owed(job)} - self.abandoned_jobs
 
-    def wait(self, list_missing: Callable[[], Collection[T]], timeout_s: float) -> Collection[T]:
+    def wait[T](self, list_missing: Callable[[], Collection[T]], timeout_s: float) -> Collection[T]:
         """Poll until ``list_missing`` returns nothing, or until the timeout. Return its last result."""
         deadline = time.monotonic() + timeout_s
         while True:

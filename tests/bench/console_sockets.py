@@ -66,7 +66,7 @@ class BrowserPool:
         while socket.connection is None:
             try:
                 socket.connection = await self._connect(socket.url)
-            except (InvalidHandshake, OSError, TimeoutError):
+            except InvalidHandshake, OSError, TimeoutError:
                 # Retry with backoff, as a browser does when the server is too busy.
                 self.refused += 1
                 await asyncio.sleep(random.uniform(0.5, 1.0) * backoff_s)

@@ -65,7 +65,7 @@ def _fill_memory(neighbor: RawClient, *, uses_transaction: bool) -> int:
     for sent in range(NEIGHBOR_MESSAGES):
         try:
             neighbor.socket.sendall(frames)
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             return sent * NEIGHBOR_MESSAGE_BYTES
     return NEIGHBOR_MESSAGES * NEIGHBOR_MESSAGE_BYTES
 

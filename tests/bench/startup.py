@@ -64,7 +64,7 @@ def time_startup(started: float, amqp_port: int, sign_in: Callable[[], object]) 
         while True:
             try:
                 attempt()
-            except (OSError, httpx.HTTPError, pika.exceptions.AMQPError):
+            except OSError, httpx.HTTPError, pika.exceptions.AMQPError:
                 if time.monotonic() - started > STARTUP_TIMEOUT_S:
                     raise
                 time.sleep(POLL_INTERVAL_S)

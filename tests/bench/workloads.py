@@ -14,15 +14,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from brokers.embedded.engine.core.amqp.table import encode_table
 from tests.bench.deployments import INITIAL_QUEUES, Deployment
 from tests.bench.load import NS_PER_S, PERSISTENT, Consumer, Loop, MeasurementError, Publisher
 from tests.bench.rawclient import RawClient, long, method, short
 from tests.bench.results import SETUP_TIMED_OUT, Metrics, percentile
-
-T = TypeVar("T")
 
 FANOUT_EXCHANGE: Final = "bench-fanout"
 RETAINED_PREFIX: Final = "retained"
@@ -235,12 +233,12 @@ class CpuMeter:
         }
 
 
-def _share(items: Sequence[T], client: int, clients: int) -> Sequence[T]:
+def _share[T](items: Sequence[T], client: int, clients: int) -> Sequence[T]:
     """Return the items of one of ``clients`` clients. If there are more clients than items, they share items."""
     return items[client % len(items) :: clients]
 
 
-def stagger(items: Sequence[T], nodes: int) -> list[T]:
+def stagger[T](items: Sequence[T], nodes: int) -> list[T]:
     """Reorder ``items`` so that one in ``nodes`` keeps its node if the nodes take both orders in turn."""
     groups = [items[start : start + nodes] for start in range(0, len(items), nodes)]
     return [

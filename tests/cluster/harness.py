@@ -19,7 +19,7 @@ from functools import cache, partial
 from itertools import cycle
 from pathlib import Path
 from types import TracebackType
-from typing import Any, ClassVar, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, Self
 
 from brokers.embedded.engine.config import ClusterConfig, NodeConfig
 from brokers.embedded.engine.control.api import READ_TIMEOUT_S, GetSnapshot, Snapshot
@@ -34,7 +34,6 @@ from tests.timeouts import WAIT_TIMEOUT_S
 PORT_SLOTS: Final = 24
 """The maximum number of test processes that can allocate ports on one machine at the same time."""
 
-T = TypeVar("T")
 
 _recent_ports: Final[deque[set[int]]] = deque(maxlen=2)
 
@@ -280,7 +279,7 @@ class Cluster:
 
         self.wait_for(caught_up, f"all replicas of {queue!r} are up to date")
 
-    def wait_for(
+    def wait_for[T](
         self, condition: Callable[[], T | None], description: str, timeout: float = WAIT_TIMEOUT_S
     ) -> T:
         """Poll ``condition`` and return its first true value. A ``ControlError`` counts as false."""

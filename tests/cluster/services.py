@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from brokers.embedded.engine.processes import running_nodes
 from brokers.embedded.supervisor.child import PROJECT_ROOT, terminate_with_parent
@@ -38,8 +38,6 @@ SERVICES: Final = {
     "watcher": ("manage.py", "watch"),
     "collector": ("manage.py", "collect"),
 }
-
-T = TypeVar("T")
 
 
 def pause_process_group(group: int, home: Path) -> None:
@@ -151,7 +149,7 @@ class Services:
             database.row_factory = sqlite3.Row
             return [dict(row) for row in database.execute(query, values)]
 
-    def wait_for(self, condition: Callable[[], T], description: str, seconds: float = WAIT_TIMEOUT_S) -> T:
+    def wait_for[T](self, condition: Callable[[], T], description: str, seconds: float = WAIT_TIMEOUT_S) -> T:
         """Poll ``condition`` and return its first true value. On timeout, raise AssertionError with log tails."""
         deadline = time.monotonic() + seconds
         while not (result := condition()):

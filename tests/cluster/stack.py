@@ -130,7 +130,7 @@ class WebSession:
                     return str(page.read().decode())
             except urllib.error.HTTPError:
                 raise
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 assert time.monotonic() < deadline, f"{path} was not served"
                 time.sleep(0.1)
 
@@ -219,7 +219,7 @@ class Stack:
                 plan = re.search(r'name="fingerprint" value="(\w+)"', self.session.get(path, **fields))
                 url = self.session.post(path, fingerprint=plan[1] if plan else "", reason="a test", **fields)
                 break
-            except (FormRejected, urllib.error.HTTPError):
+            except FormRejected, urllib.error.HTTPError:
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(0.5)
@@ -274,7 +274,7 @@ class Stack:
             try:
                 if mark in (folder / "environ").read_bytes().split(b"\0"):
                     commands[int(folder.name)] = (folder / "cmdline").read_text().replace("\0", " ")
-            except (FileNotFoundError, ProcessLookupError, PermissionError):
+            except FileNotFoundError, ProcessLookupError, PermissionError:
                 # The process has exited or belongs to another user.
                 continue
         return commands

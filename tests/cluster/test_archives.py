@@ -225,7 +225,7 @@ def traffic(cluster: Cluster, queue: str, ledger: MessageLedger, stop: threading
                     channel.queue_declare(queue, passive=True)
                     ledger.settled[received_body] = time.time()
                     time.sleep(0.002)
-        except (pika.exceptions.AMQPError, OSError):
+        except pika.exceptions.AMQPError, OSError:
             time.sleep(0.05)
 
 

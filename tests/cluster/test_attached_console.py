@@ -136,7 +136,7 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installat
 def succeeds(action: Callable[[], object]) -> bool:
     try:
         action()
-    except (ClusterError, ControlError):
+    except ClusterError, ControlError:
         return False
     return True
 

@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
+import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +17,7 @@ from types import SimpleNamespace
 import pika
 import pytest
 
+from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.management.reading import process
 from brokers.embedded.engine.storage.view import LogView
 from tests.bench.processes import descendants
@@ -64,7 +68,7 @@ def search(
 def is_alive(pid: int) -> bool:
     try:
         return bool(Path(f"/proc/{pid}/cmdline").read_bytes())
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 
@@ -92,6 +96,16 @@ def test_many_slow_short_jobs_count_as_starvation(monkeypatch: pytest.MonkeyPatc
         assert reader.has_normal_priority
     finally:
         reader._stop()
+
+
+@pytest.mark.usefixtures("no_automatic_collections")
+def test_a_failed_job_is_freed_without_a_collection() -> None:
+    job = partial(sys.exit)
+    reference = weakref.ref(job)
+    with pytest.raises(ControlError, match="failed twice"):
+        process.Reader()._run_with_retry(job, LogView(1))
+    del job
+    assert reference() is None  # The same frame refers to the view, which has open files.
 
 
 def test_damage_does_not_hide_a_match_silently(cluster: Cluster) -> None:

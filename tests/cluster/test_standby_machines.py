@@ -37,7 +37,7 @@ class Site:
         self.endpoint = Endpoint("node1", machine.address, config.nodes[0].peer)
         self._control = Control.from_config(config)
 
-    def send(self, command: api.Command[api.Result], client: ControlClient | None = None) -> api.Result:
+    def send[Result](self, command: api.Command[Result], client: ControlClient | None = None) -> Result:
         """Send ``command`` from this site's machine, by default to its own node."""
         with self.machine.inside():
             return (client or self._control).send(command, timeout=WAIT_TIMEOUT_S)
@@ -123,15 +123,17 @@ def test_partition_blocks_the_primary_and_promotion_fences_it(machines: Machines
 def test_site_credentials_permit_only_replication(machines: Machines) -> None:
     primary, other = map(Site, machines.all)
 
-    def call(credential: str, key: str, command: api.Command[api.Result]) -> api.Result:
+    def call[Result](credential: str, key: str, command: api.Command[Result]) -> Result:
         return other.send(command, ControlClient.for_applicant(primary.endpoint, key.encode(), credential))
 
-    def assert_refused(credential: str, key: str, command: api.Command[api.Result], reason: str = "") -> None:
+    def assert_refused[Result](
+        credential: str, key: str, command: api.Command[Result], reason: str = ""
+    ) -> None:
         with pytest.raises(ControlError, match=reason or None) as refusal:
             call(credential, key, command)
         assert refusal.value.code == AUTH
 
-    def assert_disconnected(credential: str, key: str, command: api.Command[api.Result]) -> None:
+    def assert_disconnected[Result](credential: str, key: str, command: api.Command[Result]) -> None:
         with pytest.raises(ControlError, match="the node closed the connection"):
             call(credential, key, command)
 

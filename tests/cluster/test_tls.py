@@ -39,7 +39,7 @@ class Authority:
             "-days",
             "2",
             "-addext",
-            "keyUsage=critical,keyCertSign,cRLSign",  # Python 3.13 and later require it.
+            "keyUsage=critical,keyCertSign,cRLSign",  # Python requires it.
             "-subj",
             "/CN=Test Authority",
             "-keyout",

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import httpx
 
@@ -42,8 +42,6 @@ from tests.recovery import Contents, recover_contents
 from tests.timeouts import WAIT_TIMEOUT_S, until
 from tests.upgrade.releases import ENVIRONMENT
 
-T = TypeVar("T")
-
 MQTT_PORT: Final = 1883
 HTTP_PORT: Final = 8000
 PROMPT: Final = "stop mqconsole"
@@ -61,10 +59,7 @@ class Host(Protocol):
         """Enter the host's network namespace."""
 
 
-H = TypeVar("H", bound=Host)
-
-
-def send(machine: Host, command: api.Command[api.Result], node: str | None = None) -> api.Result:
+def send[Result](machine: Host, command: api.Command[Result], node: str | None = None) -> Result:
     """Send ``command`` from ``machine`` to its cluster."""
     with machine.inside():
         config = ClusterConfig.load(machine.home)
@@ -74,7 +69,7 @@ def send(machine: Host, command: api.Command[api.Result], node: str | None = Non
         return Control(endpoints, config.secret(), client_tls(config)).send(command, node=node)
 
 
-def wait_for(condition: Callable[[], T | None], description: str) -> T:
+def wait_for[T](condition: Callable[[], T | None], description: str) -> T:
     """Poll ``condition`` and return its first true value. A ``ControlError`` counts as false."""
 
     def poll() -> T | None:
@@ -86,7 +81,7 @@ def wait_for(condition: Callable[[], T | None], description: str) -> T:
     return until(poll, description)
 
 
-class PairedSites(Generic[H]):
+class PairedSites[H: Host]:
     """Observes a primary site, its standby, and the archive in the folder ``backups``."""
 
     def __init__(self, primary: list[H], standby: list[H], backups: Path) -> None:

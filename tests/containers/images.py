@@ -11,6 +11,7 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
+import re
 import ssl
 import sys
 import tempfile
@@ -22,7 +23,7 @@ from typing import Final
 from brokers.embedded.engine import __version__
 from mqconsole.paths import SOURCE_ROOT
 from tests.containers.podman import Argument, Podman, execute
-from tests.prerequisites import find_program, require_program
+from tests.prerequisites import find_program, require_program, skip_loudly
 from tests.upgrade.releases import find_previous_release
 
 CACHE_DIR: Final = (
@@ -34,14 +35,14 @@ DOCKERFILE: Final = SOURCE_ROOT / "deploy" / "Dockerfile"
 IGNORE_FILE: Final = SOURCE_ROOT / "deploy" / "Dockerfile.dockerignore"
 GENERATED_NAMES: Final = frozenset({"__pycache__", "node_modules", ".collected"})
 DEBIAN_IMAGE: Final = "localhost/debian:bookworm"
-DEBIAN_PACKAGES: Final = "ca-certificates,netbase,python3,python3-venv,tzdata"
+DEBIAN_PACKAGES: Final = "ca-certificates,netbase,tzdata"
 BUILD_TIMEOUT_S: Final = 3600
 """The product's image takes about 10 minutes of CPU time, and the release check builds it at a low priority."""
 
 
 def product_image() -> str:
     """Return the image that ``deploy/Dockerfile`` builds from this checkout."""
-    base = stand_in("python")
+    base = base_image()
     name = f"localhost/mqconsole-build:{_digest(base + __version__, [DOCKERFILE, *_context_files()])}"
     _build(name, base, DOCKERFILE, SOURCE_ROOT, *_product_options(SOURCE_ROOT, __version__))
     return name
@@ -49,7 +50,7 @@ def product_image() -> str:
 
 def release_image(version: str, checkout: Path) -> str:
     """Return the image of a release, which its own Dockerfile builds from the unchanged ``checkout``."""
-    base = stand_in("python")
+    base = base_image(checkout)
     commit = (checkout / ".git" / "HEAD").read_text()
     name = f"localhost/mqconsole-release:{version}-{_digest(base + commit, [])}"
     dockerfile = checkout / DOCKERFILE.relative_to(SOURCE_ROOT)
@@ -79,12 +80,21 @@ def ca_bundle_options() -> list[str]:
     return [f"--secret=id=ca-bundle,src={ca_bundle}"] if ca_bundle else []
 
 
+def base_image(checkout: Path = SOURCE_ROOT) -> str:
+    """Return the stand-in for the Python image that the Dockerfile in ``checkout`` is based on."""
+    dockerfile = (checkout / DOCKERFILE.relative_to(SOURCE_ROOT)).read_text()
+    (version,) = re.findall(r"^ARG BASE_IMAGE=python:([\d.]+)-", dockerfile, re.MULTILINE)
+    return stand_in(f"python-{version}")
+
+
 def stand_in(software: str) -> str:
     """Return the image that ``stand_ins/<software>/Dockerfile`` builds on Debian."""
     context = STAND_INS_DIR / software
     name = f"localhost/{software}-stand-in:{_digest(DEBIAN_IMAGE, sorted(context.iterdir()))}"
     _bootstrap_debian()
-    _build(name, DEBIAN_IMAGE, context / "Dockerfile", context)
+    micromamba = find_program("micromamba") or skip_loudly("micromamba is not installed")
+    options = [f"--volume={micromamba}:/run/micromamba:ro", *ca_bundle_options()]
+    _build(name, DEBIAN_IMAGE, context / "Dockerfile", context, *options)
     return name
 
 

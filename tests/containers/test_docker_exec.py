@@ -32,7 +32,7 @@ def test_node_is_drained_and_revived(podman: Podman, tmp_path: Path, monkeypatch
         "RABBITMQ_ENABLED_PLUGINS_FILE": "/etc/enabled_plugins",
     }
     options = [f"--volume={directory}:{directory}:ro", "--hostname=rabbit1"]
-    rabbit = podman.start("rabbit1", images.stand_in("python"), "rabbitmq-server", env=env, options=options)
+    rabbit = podman.start("rabbit1", images.base_image(), "rabbitmq-server", env=env, options=options)
     rabbit.wait_for_log("Server startup complete")
 
     docker = tmp_path / "docker"

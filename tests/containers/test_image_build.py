@@ -21,7 +21,7 @@ def test_make_image_builds_the_image_with_its_health_check_and_version(podman: P
     images.product_image()  # Its layers are reused.
     # Like every build, this one needs the host's network.
     engine = shlex.join(podman.command[len(podman.enter_namespace) :])
-    arguments = shlex.join([*images.build_options(images.stand_in("python")), *images.ca_bundle_options()])
+    arguments = shlex.join([*images.build_options(images.base_image()), *images.ca_bundle_options()])
     variables = ["IMAGE=made", f"CONTAINER_ENGINE={engine}", f"IMAGE_ARGS={arguments}"]
     execute(
         ["make", "-C", SOURCE_ROOT, "image", *variables], env=podman.env, timeout_s=images.BUILD_TIMEOUT_S

@@ -20,6 +20,7 @@ from tests.timeouts import until
 pytestmark = pytest.mark.slow
 
 HOSTS: Final = ("mq1", "mq2", "mq3")
+PYTHON_VOLUMES: Final = ("--volume=environment:/usr/local", "--volume=interpreter:/opt/python3.15")
 UNIT: Final = "mqconsole-cluster"
 FORMER_UNITS: Final = "mqconsole-worker mqconsole-beat mqconsole-collector mqconsole-watcher"
 AS_SERVICE: Final = "set -a; . /etc/mqconsole/env; runuser -u mqconsole -- mqconsole"
@@ -45,7 +46,12 @@ def succeeds(machine: Container, script: str) -> bool:
 def boot(podman: Podman, name: str) -> Container:
     mounts = [f"--volume={SOURCE_ROOT / path}:/opt/mqconsole/{path}:ro" for path in ("deploy", "manage.py")]
     # The units' sandboxes need mount namespaces.
-    options = ["--systemd=always", "--cap-add=SYS_ADMIN", "--volume=python:/usr/local:ro", *mounts]
+    options = [
+        "--systemd=always",
+        "--cap-add=SYS_ADMIN",
+        *(f"{volume}:ro" for volume in PYTHON_VOLUMES),
+        *mounts,
+    ]
     # With cgroup v1, systemd would create a host-wide hierarchy for every unused controller in this file.
     options.append("--security-opt=mask=/proc/cgroups")
     machine = podman.start(name, images.stand_in("systemd"), options=options)
@@ -55,7 +61,7 @@ def boot(podman: Podman, name: str) -> Container:
 
 @pytest.fixture(scope="module")
 def _python_volume(podman: Podman, image: str) -> None:
-    podman.run("run", "--rm", "--user=0", "--network=none", "--volume=python:/usr/local", image, "true")
+    podman.run("run", "--rm", "--user=0", "--network=none", *PYTHON_VOLUMES, image, "true")
 
 
 @pytest.fixture(autouse=True)

@@ -104,7 +104,7 @@ def _probe(port: int, certificates: Path) -> tuple[str, str] | None:
         try:
             with _connect(port, tls, login.endswith("+cert")) as client:
                 return _log_in(client, PROTOCOLS.get(port, "api/whoami"), login.removesuffix("+cert"))
-        except (ConnectionError, ssl.SSLError):
+        except ConnectionError, ssl.SSLError:
             return False
 
     logins = [

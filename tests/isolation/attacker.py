@@ -112,7 +112,6 @@ class Attacker:
                 has_reply = self._start_reading(client)
                 await self._send(client, packets)
                 with suppress(TimeoutError):
-                    # In Python 3.11, ``wait_for`` can swallow the cancellation that ends this loop.
                     async with asyncio.timeout(0.1):
                         await has_reply.wait()
                 self._close(client)

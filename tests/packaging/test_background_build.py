@@ -63,7 +63,7 @@ class Checkout:
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Iterator[Checkout]:
-    require_program("gcc", "gcc python3-dev")
+    require_program("gcc", "gcc")
     checkout = Checkout(tmp_path)
     yield checkout
     if checkout.run is not None and checkout.run.process.poll() is None:

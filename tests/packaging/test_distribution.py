@@ -104,7 +104,7 @@ def venv(dist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def compiled_venv(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Like ``venv``, with the platform wheel that the release procedure builds from the sdist."""
-    require_program("gcc", "gcc python3-dev")
+    require_program("gcc", "gcc")
     source = copy_source(tmp_path_factory.mktemp("source"))
     execute(sys.executable, "-m", "build", cwd=source, env={"MQCONSOLE_BUILD": "compiled"})
     (wheel,) = source.glob("dist/*-linux_*.whl")

@@ -34,7 +34,7 @@ def test_make_run_works_on_the_newest_python(newest: Checkout) -> None:
     ("system", "patch", "reason"),
     [
         ("Darwin", "", "this is Darwin"),
-        ("Linux", "sys.version_info = (3, 10, 0)", "it is CPython"),
+        ("Linux", "sys.version_info = (3, 14, 0)", "it is CPython"),
         ("Linux", TOO_NEW, "it is CPython"),
         ("Linux", "platform.python_implementation = lambda: 'PyPy'", "it is PyPy"),
         ("Linux", "sys.maxsize = 2**31 - 1", "32-bit"),

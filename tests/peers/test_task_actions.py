@@ -82,7 +82,8 @@ def add_failure(
     table = {"state": "failed", "queue": queue, "position": 10**6, "run": 1, "exception_type": "KeyError"}
     table |= {"failed_at_ms": round(1000 * time.time()), **(failure or {})}
     name = declare_failed_task_queue(trial.adapter, VHOST, queue)
-    publish_task(trial, name, task_id, **options | {TASK_FAILURE_HEADER: table})
+    options[TASK_FAILURE_HEADER] = table
+    publish_task(trial, name, task_id, **options)
 
 
 def list_failures(trial: Trial, group: int | None = None, before: int | None = None) -> list[MaskedFailure]:

@@ -19,7 +19,7 @@ def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> Non
     for seed in range(first, first + SEEDS):
         try:
             World(Options.from_seed(seed, faults)).run()
-        except (TypeError, AttributeError, NameError):
+        except TypeError, AttributeError, NameError:
             raise
         except Exception:
             return

@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Executor
 from contextlib import contextmanager
 from time import clock_gettime_ns, monotonic
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final
 
 import pytest
 
@@ -27,9 +27,6 @@ THREAD_POLL_INTERVAL_S: Final = 0.001
 MIN_POLL_INTERVAL_S: Final = 0.005
 POLL_BACKOFF_FACTOR: Final = 0.02
 """``until`` sleeps for this share of the time that it has waited, so that a long timeout takes few polls."""
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 
 class _VirtualTimeSelector(selectors.DefaultSelector):
@@ -107,7 +104,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         finally:
             self._clock.real_time_users -= 1
 
-    def run_in_executor(
+    def run_in_executor[T, *Ts](
         self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts
     ) -> asyncio.Future[T]:
         future = super().run_in_executor(executor, func, *args)
@@ -116,7 +113,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return future
 
     async def shutdown_default_executor(self, *timeout: float | None) -> None:
-        # Since Python 3.12, this has a timeout, which the clock would skip to while a thread joins the workers.
+        # This has a timeout, which the clock would skip to while a thread joins the workers.
         with self.real_time():
             await super().shutdown_default_executor(*timeout)
 
@@ -130,7 +127,7 @@ def get_loop() -> VirtualTimeLoop:
     return loop
 
 
-def run(main: Coroutine[Any, Any, T]) -> T:
+def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Run ``main`` like ``asyncio.run``. The clocks of the ``time`` module follow the loop's clock."""
     loop = VirtualTimeLoop()
     wall_offset_s = time.time() - loop.time()

@@ -155,7 +155,7 @@ def restrict(actual: Any, expected: Any) -> Any:
     if isinstance(actual, dict) and isinstance(expected, dict):
         return {key: restrict(actual[key], value) for key, value in expected.items() if key in actual}
     if isinstance(actual, list) and isinstance(expected, list):
-        return [*map(restrict, actual, expected), *actual[len(expected) :]]
+        return [*map(restrict, actual, expected, strict=False), *actual[len(expected) :]]
     return actual
 
 

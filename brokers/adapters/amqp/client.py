@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Literal, NoReturn, TypeVar
+from typing import Final, Literal, NoReturn
 
 from msgspec import Raw
 
@@ -73,7 +73,6 @@ SENDER_ROUTING_HEADERS: Final = frozenset({"CC", "BCC"})
 """Headers with extra routing keys. If a republished message kept them, other queues would get it again."""
 
 PublishOutcome = Literal["confirmed", "refused", "unroutable"]
-M = TypeVar("M", bound=methods.Method)
 
 
 @dataclass(frozen=True, slots=True)
@@ -471,12 +470,12 @@ class AmqpClient:
 
     # -- Receiving --
 
-    def call(self, method: methods.Method, reply_type: type[M]) -> M:
+    def call[M: methods.Method](self, method: methods.Method, reply_type: type[M]) -> M:
         """Send a method and wait for its reply."""
         self._send_method(method)
         return self._await(reply_type, clock.monotonic() + REPLY_TIMEOUT_S)
 
-    def _call_all(self, calls: Iterable[methods.Method], reply_type: type[M]) -> None:
+    def _call_all[M: methods.Method](self, calls: Iterable[methods.Method], reply_type: type[M]) -> None:
         """Send several methods in one write and wait for all replies."""
         frames = [method_frame(1, method) for method in calls]
         self._send(b"".join(frames))
@@ -484,7 +483,7 @@ class AmqpClient:
         for _frame in frames:
             self._await(reply_type, deadline)
 
-    def _await(self, reply_type: type[M], deadline: float) -> M:
+    def _await[M: methods.Method](self, reply_type: type[M], deadline: float) -> M:
         while True:
             received = self._receive(deadline)
             if isinstance(received, reply_type):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Protocol, TypedDict
 
 from brokers.domain.content import DELAYED, SourceKey
-from brokers.embedded.engine.control.api import Command, Result, StoreKind
+from brokers.embedded.engine.control.api import Command, StoreKind
 
 
 class Call(Protocol):
-    def __call__(self, command: Command[Result], /, node: str | None = None) -> Result:
+    def __call__[Result](self, command: Command[Result], /, node: str | None = None) -> Result:
         """Run ``command`` on the given node, or on any node. Raises ``ClusterError``."""
 
 

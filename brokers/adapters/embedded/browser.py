@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
 from brokers.adapters.embedded.message_states import with_scheduled_state
@@ -36,9 +36,6 @@ from brokers.embedded.engine.control.message_rows import Message
 from brokers.system import clock
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
-
-SelectionCommand = TypeVar("SelectionCommand", bound=api.Selection[Any])
-ReplayCommand = TypeVar("ReplayCommand", bound=api.ReplayRequest[Any])
 
 _UPGRADE_REQUIRED: Final = gettext_noop("These filters are unavailable until all nodes are upgraded: %s.")
 
@@ -254,7 +251,9 @@ def _with_former_names(selection: MessageSelection) -> MessageSelection:
     return replace(selection, outcomes=tuple(map(former_name, selection.outcomes)))
 
 
-def select(command: SelectionCommand, selection: MessageSelection, first: int) -> SelectionCommand:
+def select[SelectionCommand: api.Selection[Any]](
+    command: SelectionCommand, selection: MessageSelection, first: int
+) -> SelectionCommand:
     """Make ``command`` select from the position ``first`` on, with the fields of format 17 if they suffice."""
     check_selection(selection, ALL_CRITERIA - {"history"})
     command.first = max(first, selection.first)
@@ -269,7 +268,9 @@ def select(command: SelectionCommand, selection: MessageSelection, first: int) -
     return command
 
 
-def select_retained(command: ReplayCommand, selection: MessageSelection) -> ReplayCommand:
+def select_retained[ReplayCommand: api.ReplayRequest[Any]](
+    command: ReplayCommand, selection: MessageSelection
+) -> ReplayCommand:
     """Set the filter of a replay, with the fields of format 17 if they suffice."""
     command.cursor = selection.cursor
     if selection.history and criteria_of(selection) <= FORMAT_17_REPLAY_CRITERIA:

@@ -244,10 +244,10 @@ class EmbeddedCluster(Adapter):
         except ClusterError as error:
             return Health(unreadable=dict.fromkeys(LINK_CHECKS, str(error)), checks=LINK_CHECKS)
 
-    def watch(self) -> AsyncGenerator[ClusterUpdate, None]:
+    def watch(self) -> AsyncGenerator[ClusterUpdate]:
         return self.watch_adaptively(lambda: True)
 
-    async def watch_adaptively(self, is_displayed: Callable[[], bool]) -> AsyncGenerator[ClusterUpdate, None]:
+    async def watch_adaptively(self, is_displayed: Callable[[], bool]) -> AsyncGenerator[ClusterUpdate]:
         # The health is read in the background, so that a node that hangs does not delay the other updates.
         health = None
         poll = None
@@ -268,7 +268,7 @@ class EmbeddedCluster(Adapter):
 
     async def _watch_nodes_and_queues(
         self, is_displayed: Callable[[], bool]
-    ) -> AsyncGenerator[tuple[ClusterUpdate, bool], None]:
+    ) -> AsyncGenerator[tuple[ClusterUpdate, bool]]:
         """Yield each update, and whether the cluster may have shovels or federation."""
         retry_delay = _INITIAL_RETRY_DELAY_S
         skews = ClockSkews()
@@ -396,7 +396,7 @@ class EmbeddedCluster(Adapter):
     def signal(self, node: Node, fault: Fault) -> None:
         signal_node(self._home, node.name, node.pid, fault)
 
-    def _call(self, command: api.Command[api.Result], node: str | None = None) -> api.Result:
+    def _call[Result](self, command: api.Command[Result], node: str | None = None) -> Result:
         if command.effect != "read":
             current_runner().check_lease()
         try:

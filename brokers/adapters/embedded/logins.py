@@ -54,7 +54,7 @@ def _parse(login: api.Login | None) -> BrokerLogin | None:
     return BrokerLogin(tuple(login.tags), login.fingerprint, login.backend)
 
 
-def _call(home: Path, command: api.Command[api.Result], timeout_s: float | None = None) -> api.Result | None:
+def _call[Result](home: Path, command: api.Command[Result], timeout_s: float | None = None) -> Result | None:
     try:
         client = cached_client(ClusterConfig.load(home))
         return client.send(command, timeout=timeout_s, skip_unavailable=True)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from brokers.adapters.control.calls import ControlCalls, queue_params
-from brokers.adapters.embedded.browser import ReplayCommand, select_retained
+from brokers.adapters.embedded.browser import select_retained
 from brokers.adapters.embedded.message_states import with_scheduled_state
 from brokers.adapters.embedded.runners import call_fenced, identify
 from brokers.adapters.interfaces.browser import (
@@ -56,7 +57,9 @@ class EmbeddedRetained(ControlCalls, Retained):
         return self._call(api.CancelReplay(job, node))
 
 
-def _set_target(command: ReplayCommand, target: ReplayTarget) -> ReplayCommand:
+def _set_target[ReplayCommand: api.ReplayRequest[Any]](
+    command: ReplayCommand, target: ReplayTarget
+) -> ReplayCommand:
     command.to_vhost = target.vhost
     command.to_queue = target.queue
     command.to_exchange = target.exchange

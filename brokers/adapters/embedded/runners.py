@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from msgspec import structs
 
@@ -18,8 +17,6 @@ from brokers.domain.types import QueueKey
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.core.queue.intervals import IntervalSet
 
-Result = TypeVar("Result")
-
 
 def identify(runner: Runner, source: Sequence[str]) -> api.Runner | None:
     """Return the runner's identity for the messages of the queue ``source``, or None outside an operation."""
@@ -28,7 +25,7 @@ def identify(runner: Runner, source: Sequence[str]) -> api.Runner | None:
     return api.Runner(ascii((runner.operation, *source)), runner.term, runner.started)
 
 
-def call_fenced(
+def call_fenced[Result](
     call: Call, command: api.Command[Result], node: str | None = None, **fencing: object
 ) -> Result:
     """Run ``command`` with the fields ``fencing``, or without them while the cluster has format 18."""

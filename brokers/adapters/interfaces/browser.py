@@ -208,7 +208,8 @@ class MessageBrowser(ABC):
         """Repeat ``scan`` until the end of the selection."""
         yield (page := self.scan(queue, selection, **options))
         while page.resume_at is not None:
-            yield (page := self.scan(queue, selection, **options | {"resume_at": page.resume_at}))
+            options["resume_at"] = page.resume_at
+            yield (page := self.scan(queue, selection, **options))
 
     def digests(
         self, queue: SourceKey, selection: MessageSelection, died_in: str, deadline: float

@@ -46,13 +46,13 @@ class Statistics(ABC):
     def _latest_queue(self, vhost: str, name: str) -> Queue: ...
 
     @abstractmethod
-    def watch(self) -> AsyncGenerator[ClusterUpdate, None]:
+    def watch(self) -> AsyncGenerator[ClusterUpdate]:
         """Yield the state of all nodes and queues, then their changes indefinitely, at most a few per second.
 
         If the cluster becomes unreachable, yields ``ClusterUpdate(lost=...)``, retries with backoff, and
         resumes with a full update. It never ends or raises for that reason.
         """
 
-    def watch_adaptively(self, is_displayed: Callable[[], bool]) -> AsyncGenerator[ClusterUpdate, None]:
+    def watch_adaptively(self, is_displayed: Callable[[], bool]) -> AsyncGenerator[ClusterUpdate]:
         """Watch the cluster, at a lower cost and with up to 0.5 s of delay while ``is_displayed()`` is false."""
         return self.watch()

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
-from typing import TypeVar
 
 from brokers.adapters.interfaces.administration import (
     Administration,
@@ -19,8 +18,6 @@ from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.management import WITHOUT_STATS, Management
 from brokers.domain.errors import NotFound
 from brokers.embedded.engine.control.definitions import UNDEFINED
-
-Grant = TypeVar("Grant", bound=responses.Grant)
 
 
 class RabbitMQAdministration(Administration):
@@ -202,7 +199,7 @@ def _policies_path(operator: bool) -> str:
     return "operator-policies" if operator else "policies"
 
 
-def _select(grants: Iterable[Grant], user: str, vhost: str) -> list[Grant]:
+def _select[Grant: responses.Grant](grants: Iterable[Grant], user: str, vhost: str) -> list[Grant]:
     return [grant for grant in grants if user in ("", grant.user) and vhost in ("", grant.vhost)]
 
 

@@ -146,7 +146,7 @@ class RabbitMQClients(Clients):
         """Return the consumers of an AMQP 1.0 connection, or None if RabbitMQ does not list its sessions."""
         try:
             sessions = self._get(list[responses.Session], "connections", connection.name, "sessions")
-        except (NotFound, RequestRejected):  # The release is older than 4.1, or the connection has closed.
+        except NotFound, RequestRejected:  # The release is older than 4.1, or the connection has closed.
             return None
         return [
             _link_consumer(connection, session, link)

@@ -242,7 +242,7 @@ class RabbitMQCluster(Adapter):
                     responses.GlobalParameter, "global-parameters", "internal_cluster_id"
                 ).value
             )
-        except (NotFound, RequestRejected):
+        except NotFound, RequestRejected:
             return ""
 
     def queue(self, vhost: str, name: str) -> Queue:
@@ -508,7 +508,7 @@ class RabbitMQCluster(Adapter):
     def node_control(self) -> Nodes:
         return RabbitMQNodes(self._management, self, self._settings.commands)
 
-    async def watch(self) -> AsyncGenerator[ClusterUpdate, None]:
+    async def watch(self) -> AsyncGenerator[ClusterUpdate]:
         retry_delay = _INITIAL_RETRY_DELAY_S
         tracker = ChangeTracker()
         while True:

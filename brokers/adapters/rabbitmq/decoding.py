@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from types import NoneType, UnionType
-from typing import Any, Final, TypeVar, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 from msgspec.structs import FieldInfo
@@ -27,8 +27,6 @@ MAX_JSON_DEPTH: Final = 64
 _JSON_TOKEN: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?|[][{}]', re.DOTALL)
 _INVALID_FIELD: Final = re.compile(r" - at `\$\.([^.\[`]+)[^`]*`$")
 """Matches the first field name in the path with which a ``ValidationError`` ends."""
-
-T = TypeVar("T")
 
 
 class Response(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -51,7 +49,7 @@ class Mismatch(ValueError):
         self.field = field
 
 
-def decode(body: bytes, kind: type[T]) -> T:
+def decode[T](body: bytes, kind: type[T]) -> T:
     """Decode JSON as ``kind``. Raises ``ValueError``, such as ``Mismatch``, or ``RecursionError``."""
     try:
         return msgspec.json.decode(body, type=kind)
@@ -59,7 +57,7 @@ def decode(body: bytes, kind: type[T]) -> T:
         return convert(msgspec.json.decode(body), kind)
 
 
-def convert(value: object, kind: type[T]) -> T:
+def convert[T](value: object, kind: type[T]) -> T:
     """Convert parsed JSON to ``kind``. Raises ``Mismatch``."""
     converted: T = _convert(value, kind)
     return converted

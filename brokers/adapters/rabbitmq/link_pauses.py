@@ -90,7 +90,7 @@ class LinkPauses:
 
     def _sign(self, key: LinkKey, value: Row) -> str:
         # RabbitMQ reorders keys, and can return an empty object as an empty list.
-        fields = {name: [] if item == {} else item for name, item in value.items()}
+        fields: dict[str, object] = {name: [] if item == {} else item for name, item in value.items()}
         text = json.dumps([key, fields], sort_keys=True)
         return hmac.digest(self.secret.encode(), text.encode(), "sha256").hex()
 

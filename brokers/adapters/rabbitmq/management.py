@@ -11,7 +11,7 @@ from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
@@ -42,8 +42,6 @@ _PRUNED_RESOURCES: Final = ("definitions", "parameters", "global-parameters", "e
 """The resources whose values are processed recursively. Others are polled often, and pruned only if needed."""
 
 Request = Callable[..., safe_http.Response]
-T = TypeVar("T")
-QueueResponse = TypeVar("QueueResponse", bound=responses.Resource)
 
 
 class HandlerCrashed(OutcomeUnknown):
@@ -77,18 +75,20 @@ class Management:
             clients.append(client)
         return clients
 
-    def get(self, kind: type[T], *path: str, **query: object) -> T:
+    def get[T](self, kind: type[T], *path: str, **query: object) -> T:
         """Return the resource at ``path``, as in ``get(responses.Queue, "queues", vhost, name)``."""
         return self.call(kind, "GET", *path, query=query)
 
-    def get_optional(self, kind: type[T], *path: str) -> T | None:
+    def get_optional[T](self, kind: type[T], *path: str) -> T | None:
         """Return the resource at ``path``, or None if it, or the plugin that serves it, does not exist."""
         try:
             return self.get(kind, *path)
         except NotFound:
             return None
 
-    def find_queue(self, kind: type[QueueResponse], vhost: str, name: str, **query: object) -> QueueResponse:
+    def find_queue[QueueResponse: responses.Resource](
+        self, kind: type[QueueResponse], vhost: str, name: str, **query: object
+    ) -> QueueResponse:
         """Return a queue, even if its node is down. Raises ``NotFound`` only if the queue has been deleted."""
         try:
             return self.get(kind, "queues", vhost, name, **query)
@@ -120,7 +120,7 @@ class Management:
         """Send a POST request, which is not retried if the response is lost."""
         self.call(object, "POST", *path, body=body)
 
-    def call(
+    def call[T](
         self,
         kind: type[T],
         method: str,
@@ -212,10 +212,10 @@ class Management:
         raise ClusterUnavailable(join_texts("; ", errors))
 
 
-def _decode_response(body: bytes, kind: type[T], resource: str) -> T:
+def _decode_response[T](body: bytes, kind: type[T], resource: str) -> T:
     try:
         return decode(prune_json(body) if resource in _PRUNED_RESOURCES else body, kind)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         if resource == "definitions":  # A backup or a migration must not copy an altered name.
             raise
         return decode(sanitize_json(body), kind)
@@ -263,7 +263,7 @@ def _error_reason(body: bytes) -> str:
     """Return the sanitized reason of a RabbitMQ error response, or an empty string for any other body."""
     try:
         document = json.loads(body[:10_000])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""
     reason = document.get("reason") if isinstance(document, dict) and "error" in document else None
     match reason:

@@ -6,7 +6,7 @@ The management API lists objects but cannot trace a message. Both brokers route 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 from brokers.adapters.rabbitmq import responses
 from brokers.adapters.rabbitmq.management import expect_rabbitmq_response
@@ -21,8 +21,6 @@ from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE, 
 
 STANDARD_EXCHANGE_TYPES: Final = ("direct", "fanout", "topic", "headers")
 """The exchange types whose routing is defined by AMQP."""
-
-InVHost = TypeVar("InVHost", bound=responses.Resource | responses.Binding | responses.Policy)
 
 
 @expect_rabbitmq_response()
@@ -52,7 +50,9 @@ def build_vhost_model(
     return vhost
 
 
-def group_by_vhost(rows: Iterable[InVHost]) -> dict[str, list[InVHost]]:
+def group_by_vhost[InVHost: responses.Resource | responses.Binding | responses.Policy](
+    rows: Iterable[InVHost],
+) -> dict[str, list[InVHost]]:
     grouped: dict[str, list[InVHost]] = {}
     for row in rows:
         grouped.setdefault(row.vhost, []).append(row)

@@ -92,7 +92,7 @@ def compute_effective_settings(
     regular = _candidates(matcher, queue, [p for p in policies if not p.operator], row.policy)
     operator = _candidates(matcher, queue, [p for p in policies if p.operator], row.operator_policy)
     policy, operator_policy = (ranked[0].policy if ranked else None for ranked in (regular, operator))
-    visible_defaults = SHARED_DEFAULTS if queue.type != "stream" else ()
+    visible_defaults: tuple[str, ...] = SHARED_DEFAULTS if queue.type != "stream" else ()
     if matcher.release >= DEFAULT_DELIVERY_LIMIT_SINCE:
         visible_defaults = (*visible_defaults, "delivery-limit")
     settings = tuple(

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from brokers.adapters.compat.releases import STREAM_RESTART_SINCE, parse_release
 from brokers.adapters.rabbitmq import responses
@@ -28,8 +28,6 @@ _MQTT_QOS_0: Final = "rabbit_mqtt_qos0_queue"
 """A queue type that passes messages straight to its subscriber. It stores none and reports no statistics."""
 _SERVING_STATES: Final = ("running", "idle", "flow", "syncing", "live")
 """States in which a queue accepts and delivers messages. Without statistics, RabbitMQ reports "live"."""
-
-Name = TypeVar("Name", bound=str)
 
 
 class _Counts(NamedTuple):
@@ -145,7 +143,7 @@ def _is_awaiting_statistics(row: responses.Queue, queue_type: str) -> bool:
     return queue_type == "quorum" and has_rates and row.message_bytes is None and not row.messages
 
 
-def _reported_counters(counters: Mapping[Name, responses.EventCount]) -> dict[Name, int]:
+def _reported_counters[Name: str](counters: Mapping[Name, responses.EventCount]) -> dict[Name, int]:
     return {name: count for name, count in counters.items() if isinstance(count, int)}
 
 

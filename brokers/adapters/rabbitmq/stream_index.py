@@ -201,7 +201,7 @@ class StreamIndex:
             return []
         try:
             return parse_chunk(payload[len(_SUBSCRIPTION) :], with_tracking=self._with_tracking)
-        except (struct.error, IndexError):
+        except struct.error, IndexError:
             self._fail("a malformed chunk")
 
     def _send(self, command: _Command, payload: bytes) -> None:

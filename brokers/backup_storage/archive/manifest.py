@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import zstandard
@@ -23,7 +23,6 @@ from brokers.backup_storage.manifest import File
 from brokers.backup_storage.parts import decompress
 from brokers.backup_storage.signing import canonical_json, sign_document, verify_document
 
-Document = TypeVar("Document")
 FIRST_FORMAT_VERSION: Final = 3
 """The version of release 0.9.0. Archives since then stay readable, and keep their identity file."""
 FORMAT_VERSION: Final = 3
@@ -244,7 +243,9 @@ def read_head(store: ArchiveStore, keys: Keys, name: str) -> ArchiveHead:
     return head
 
 
-def _read_document(raw: bytes, keys: Keys, document_type: type[Document], description: str) -> Document:
+def _read_document[Document](
+    raw: bytes, keys: Keys, document_type: type[Document], description: str
+) -> Document:
     def parse(content: Mapping[str, Any]) -> Document:
         if content["format"] < FIRST_FORMAT_VERSION:
             raise ValueError(f"format {content['format']} is no longer supported; start a new archive")

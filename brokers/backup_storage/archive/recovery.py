@@ -87,7 +87,7 @@ def _format_time(timestamp: float) -> str:
     """Format a Unix time with milliseconds, because a time can miss the archived range by less than a second."""
     try:
         return f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M:%S.%f}"[:-3] + " UTC"
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return f"Unix time {timestamp}"
 
 

@@ -12,7 +12,7 @@ import struct
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from brokers.backup_storage.archive.base_snapshots import BaseSnapshotReader, base_snapshot_folder
 from brokers.backup_storage.archive.coverage import Gap
@@ -38,8 +38,6 @@ MAX_BURST_S: Final = 10.0
 PATH_HASH: Final = struct.Struct("<q")
 FILE_RECORD: Final = struct.Struct("<qq")
 """The hash of a file's path, and its size. Hashes differ between processes, so a record is never stored."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +114,7 @@ class _Listing:
         )
 
 
-def _read_or_none(read: Callable[[], T]) -> T | None:
+def _read_or_none[T](read: Callable[[], T]) -> T | None:
     """Return the result of ``read``, or None if a file is missing, corrupt or unreadable."""
     try:
         return read()

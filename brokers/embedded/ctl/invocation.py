@@ -207,7 +207,7 @@ class Invocation:
                 ExitCode.CONFIG, f"{error}. Run this command as the user who runs the broker."
             ) from error
 
-    def call(self, command: api.Command[api.Result]) -> api.Result:
+    def call[Result](self, command: api.Command[Result]) -> Result:
         """Run a control command on the target node, within the remaining time of this invocation.
 
         Raises:
@@ -230,7 +230,7 @@ class Invocation:
                 f"Error: unable to perform an operation on node '{self.display_name}': {error.text}",
             ) from error
 
-    def change(self, command: api.Command[api.Result]) -> api.Result:
+    def change[Result](self, command: api.Command[Result]) -> Result:
         """Run a control command that changes the cluster, with the CLI as its actor. Raises like ``call``."""
         command.actor = ACTOR
         return self.call(command)

@@ -79,7 +79,7 @@ def _draw_box(lines: list[list[str]]) -> Iterator[str]:
     rules = ["─" * (width + 2) for width in widths]
     for index, line in enumerate(lines):
         yield f"├{'┼'.join(rules)}┤" if index else f"┌{'┬'.join(rules)}┐"
-        yield f"│ {' │ '.join(map(str.ljust, line, widths))} │"
+        yield f"│ {' │ '.join(map(str.ljust, line, widths, strict=False))} │"
     yield f"└{'┴'.join(rules)}┘"
 
 

@@ -576,7 +576,7 @@ def check_home_format(home: Path) -> None:
     """Raise ``ConfigError`` if ``home`` holds a cluster in an unsupported format. Call this before any write."""
     try:
         data = json.loads(ClusterConfig.path(home).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # There is no cluster yet, or ``ClusterConfig.load`` reports the damaged file.
     _check_format(home, data)
 

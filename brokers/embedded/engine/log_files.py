@@ -180,7 +180,7 @@ def _json_fields(line: str) -> dict[str, str] | None:
         return None
     try:
         return {name: value for name, value in json.loads(line).items() if isinstance(value, str)}
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

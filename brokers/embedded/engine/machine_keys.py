@@ -108,7 +108,7 @@ def is_certificate(text: str) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.load_verify_locations(cadata=b64decode(text))
-    except (ValueError, ssl.SSLError):
+    except ValueError, ssl.SSLError:
         return False
     return True
 

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future, wait
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from brokers.embedded.engine.core.recent import RecentDict
 from brokers.embedded.engine.hosts import UNKNOWN_SUFFIX, is_ip_address
@@ -27,8 +27,6 @@ MIN_LOOKUP_INTERVAL_S: Final = 0.25
 """Callers within this time share one lookup, so that retries do not flood the DNS server."""
 NEXT_ADDRESS_DELAY_S: Final = 0.25
 """Time for which an address is tried alone, before the next one is tried too (RFC 8305, section 5)."""
-
-T = TypeVar("T")
 
 
 class ResolutionError(OSError):
@@ -138,7 +136,7 @@ async def resolve(host: str, lookups: Lookups | None = None) -> tuple[str, ...]:
     return lookup.result()
 
 
-async def connect_first(
+async def connect_first[T](
     addresses: Sequence[str], connect: Callable[[str], Awaitable[T]], discard: Callable[[T], object]
 ) -> T:
     """Return the first connection that ``connect`` opens to one of ``addresses``, and ``discard`` any other.
@@ -169,7 +167,7 @@ async def connect_first(
                 discard(attempt.result())
 
 
-def _has_succeeded(attempt: asyncio.Future[T]) -> bool:
+def _has_succeeded[T](attempt: asyncio.Future[T]) -> bool:
     return attempt.done() and not attempt.cancelled() and attempt.exception() is None
 
 

@@ -35,7 +35,7 @@ def change_topology(request: Request, command: api.Command[Any]) -> None:
         raise bad_request(explanation) from None
 
 
-def transfer_messages(request: Request, command: api.Command[api.Result]) -> api.Result:
+def transfer_messages[Result](request: Request, command: api.Command[Result]) -> Result:
     """Call ``publish`` or ``get_messages`` and return the result. Raises ``ApiError``."""
     try:
         return request.change(command)

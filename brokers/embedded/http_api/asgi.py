@@ -84,7 +84,7 @@ class ManagementApp:
                 with client.cancel_on_disconnect(), ExitStack() as resources:
                     await send_response(client, await self._respond(http, incoming, resources), send)
             return
-        except (requests.ClientDisconnect, RequestAbandoned):
+        except requests.ClientDisconnect, RequestAbandoned:
             return
         except BudgetExceeded:
             busy = ApiError(HTTPStatus.TOO_MANY_REQUESTS, "too_many_requests", BUSY_REASON)

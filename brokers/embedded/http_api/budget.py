@@ -7,7 +7,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 from anyio import CancelScope, CapacityLimiter, to_thread
 from starlette.responses import Response
@@ -17,8 +17,6 @@ from brokers.embedded.http_api.console.proxy import CONNECTION
 from brokers.embedded.http_api.gateway import RequestAbandoned
 from brokers.system.environment import DEFAULT_MAX_BODY_BYTES
 from brokers.system.network.fair_budget import FairBudget, FairSemaphore
-
-T = TypeVar("T")
 
 BUFFER_BYTES: Final = 256 << 20
 SCRAPE_BUFFER_BYTES: Final = 64 << 20
@@ -98,7 +96,7 @@ class Reservation:
         self.resize(0)
 
 
-async def run_in_thread(client: Client, work: Callable[[], T]) -> T:
+async def run_in_thread[T](client: Client, work: Callable[[], T]) -> T:
     """Run ``work`` in a worker thread, or raise ``RequestAbandoned`` if the client has already disconnected.
 
     The caller must hold a slot of the ``ProcessBudget``.

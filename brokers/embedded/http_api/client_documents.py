@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from brokers.embedded.engine.control.protocol import unavailable
-from brokers.embedded.engine.control.rows import ChannelDetails, ConnectionDetails, ConsumerDetails
+from brokers.embedded.engine.control.rows import (
+    ChannelDetails,
+    ClientDetails,
+    ConnectionDetails,
+    ConsumerDetails,
+)
 from brokers.embedded.http_api.field_tables import table_from_control
 from brokers.embedded.http_api.gateway import Gateway
 from brokers.embedded.http_api.projection import (
-    Details,
     Document,
     channel_fields,
     connection_details,
@@ -19,7 +23,7 @@ from brokers.embedded.http_api.projection import (
 from brokers.embedded.http_api.statistics import with_deliver, with_rates
 
 
-def fetch_clients(
+def fetch_clients[Details: ClientDetails](
     cluster: Gateway, kind: type[Details], *, needs_all_nodes: bool = True, **filters: str
 ) -> list[Details]:
     """Fetch the connections, channels or consumers that match ``filters``. See ``api.ListClientDetails``.

@@ -27,7 +27,7 @@ SAMPLE_INTERVAL_S: Final = 5
 MAX_SAMPLES: Final = 13
 """One minute of samples, the range that RabbitMQ retains at this resolution."""
 
-OpenStream = Callable[[], AsyncGenerator[api.StatusChange, None]]
+OpenStream = Callable[[], AsyncGenerator[api.StatusChange]]
 
 _log = logging.getLogger(__name__)
 

@@ -33,7 +33,7 @@ class Gateway:
         self.names = NodeNames({})
         self._cache = ClusterCache(lambda: connect().watch_node(node, {"periodic": True}))
 
-    def call(self, command: api.Command[api.Result]) -> api.Result:
+    def call[Result](self, command: api.Command[Result]) -> Result:
         """Run ``command`` on this gateway's node. Raises ``ControlError``."""
         return self._connect().send(command, node=self.node, timeout=CALL_TIMEOUT_S)
 
@@ -75,7 +75,7 @@ class RequestGateway(Gateway):
         self._login = login
         self._is_changing = False
 
-    def call(self, command: api.Command[api.Result]) -> api.Result:
+    def call[Result](self, command: api.Command[Result]) -> Result:
         self._check_client()
         self._is_changing |= command.actor is not None
         command.required_login = self._login

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from brokers.embedded.http_api.errors import ApiError, bad_request
 from brokers.embedded.http_api.messages import Request, Response
@@ -14,7 +14,6 @@ from brokers.text.patterns.regex import PatternError, Regex
 Document = Mapping[str, Any]
 _Columns = dict[str | None, "_Columns"]
 """A tree of field names. The key None selects the whole value."""
-Item = TypeVar("Item")
 
 DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 500
@@ -93,7 +92,7 @@ def _filter_by_name(request: Request, items: list[Document]) -> list[Document]:
     )
 
 
-def filter_by_pattern(
+def filter_by_pattern[Item](
     items: Sequence[Item], pattern: str, key: Callable[[Item], str], *, invalid_reason: str = ""
 ) -> list[Item]:
     """Return the items whose ``key`` matches a client's regular expression, with bounded work.

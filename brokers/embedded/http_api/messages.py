@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.http_api.errors import bad_request, missing_resource, not_found
@@ -16,7 +16,6 @@ from brokers.embedded.http_api.gateway import Gateway
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-Model = TypeVar("Model", bound="BaseModel")
 
 MAX_ITEM_BYTES: Final = 512 << 10
 """The size limit of a body that describes one resource. A node decodes and replicates it in one step."""
@@ -97,13 +96,13 @@ class Request:
         try:
             text = body.decode("utf-8-sig", "surrogatepass")  # The count would be wrong for UTF-16.
             document = json.loads(text, parse_float=_parse_finite, parse_constant=_parse_finite)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise bad_request("not_json") from None
         if not isinstance(document, dict):
             raise bad_request("not_json")
         return document
 
-    def parse(self, model: type[Model], *, is_size_limited: bool = True) -> Model:
+    def parse[Model: BaseModel](self, model: type[Model], *, is_size_limited: bool = True) -> Model:
         """Validate the body. Booleans and numbers may be strings, as rabbitmqadmin v1 sends them."""
         from pydantic import ValidationError  # Loaded with the resources, on the first request.
 
@@ -119,7 +118,7 @@ class Request:
             problems = (f"{'.'.join(map(str, item['loc']))}: {item['msg']}" for item in error.errors())
             raise bad_request("; ".join(problems)) from None
 
-    def change(self, command: api.Command[api.Result]) -> api.Result:
+    def change[Result](self, command: api.Command[Result]) -> Result:
         """Run a command that changes something. The node authorizes and records it as this user's."""
         command.actor = api.Actor(self.user.name, f"{self.http.host}:{self.http.port}")
         return self.cluster.call(command)

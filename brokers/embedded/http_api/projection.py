@@ -7,7 +7,7 @@ encoding. This module imports little, so that the tools start fast.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import ControlError, validate
@@ -23,7 +23,6 @@ from brokers.embedded.engine.control.statistics import list_statistics
 
 Document = dict[str, Any]
 """An object of RabbitMQ's JSON, or a row of a tool's table."""
-Details = TypeVar("Details", bound=ClientDetails)
 
 QUEUE_STATISTICS: Final[Mapping[str, str]] = {
     name: field for field, statistic in list_statistics(Queue).items() for name in statistic.rabbitmq_names
@@ -127,7 +126,7 @@ def _replica_status(replica: Replica, term: int) -> Document:
 # -- clients ------------------------------------------------------------------------------------------
 
 
-def list_client_details(
+def list_client_details[Details: ClientDetails](
     call: Callable[[api.ListClientDetails], api.ClientBatch],
     kind: type[Details],
     *,

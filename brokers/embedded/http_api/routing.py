@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeVar
+from typing import Literal
 from urllib.parse import unquote
 
 from brokers.embedded.http_api.messages import Response
@@ -24,7 +24,6 @@ Body = Literal["none", "item", "large"]
 
 Handler = Callable[..., Response]
 """Takes the ``Request``, and the path's variables as keyword arguments."""
-H = TypeVar("H", bound=Handler)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +62,7 @@ class Routes:
     def __iter__(self) -> Iterator[Route]:
         return iter(self._routes)
 
-    def add(
+    def add[H: Handler](
         self,
         method: str,
         path: str,

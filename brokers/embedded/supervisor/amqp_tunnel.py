@@ -99,7 +99,7 @@ class AmqpTunnel:
                 if received == _NODE_PREFIX:
                     name = (await client[0].readline()).decode().strip()
                     received = b""
-        except (EOFError, OSError, ValueError):
+        except EOFError, OSError, ValueError:
             return  # The client has left, or is not one of the console's.
         node = await self._connect(name) if self.is_enabled else None
         if node is not None:

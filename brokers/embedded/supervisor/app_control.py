@@ -18,7 +18,7 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET
@@ -60,7 +60,6 @@ RECALL_TIMEOUT_S: Final = 120.0
 REFUSE_CLIENTS_S: Final = 120.0
 """The time for counting a node's messages and stopping it. If the stop is abandoned, clients can then return."""
 
-_T = TypeVar("_T")
 
 RunApp = Callable[[Layout], Coroutine[Any, Any, None]]
 """Runs the machine's processes until a stop signal arrives or it is canceled, and then stops them."""
@@ -424,7 +423,7 @@ class AppControl:
         staging.rmdir()
 
 
-async def _retry(attempt: Callable[[], _T], deadline: float) -> _T:
+async def _retry[T](attempt: Callable[[], T], deadline: float) -> T:
     """Call ``attempt`` until it succeeds. Raise its error at the ``deadline``, or for a wrong cookie."""
     interval_s = MIN_RETRY_INTERVAL_S
     while True:

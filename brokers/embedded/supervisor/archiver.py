@@ -45,7 +45,7 @@ async def _follow_settings(supervisor: Supervisor, home: Path) -> None:
                     api.GetArchiveState(), skip_unavailable=True
                 )
             )
-        except (ControlError, ConfigError):
+        except ControlError, ConfigError:
             continue  # The cluster is starting or unreachable. A running archiver reports that itself.
         if not state.is_archiving:
             await asyncio.shield(supervisor.stop(PROCESS_NAME))

@@ -136,7 +136,7 @@ class _AttachedConsole:
                 await asyncio.sleep(TAKEOVER_POLL_INTERVAL_S)
                 try:
                     await in_daemon_thread(lambda: console_host.check(self._home))
-                except (ControlError, ConfigError):
+                except ControlError, ConfigError:
                     continue  # Without a reachable majority, a takeover cannot be detected.
         except ConsoleElsewhere as conflict:
             raise StartFailed(

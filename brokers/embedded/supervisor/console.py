@@ -188,6 +188,6 @@ async def _responds_to_http(host: str, port: int) -> bool:
                 return (await reader.readline()).startswith(b"HTTP/1.")
             finally:
                 writer.transport.abort()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         # The server is not listening yet; the caller retries.
         return False

@@ -70,7 +70,7 @@ def remove_token(home: Path) -> None:
     (home / _CLAIM_FILE).unlink(missing_ok=True)
 
 
-def with_token(home: Path, command: api.Command[api.Result]) -> api.Command[api.Result]:
+def with_token[Result](home: Path, command: api.Command[Result]) -> api.Command[Result]:
     """Add this console's token to ``command`` if it needs one, and return the command."""
     if command.effect != "read" and (home / _CLAIM_FILE).exists():
         command.console_token = (home / _CLAIM_FILE).read_text(encoding="ascii")
@@ -107,9 +107,9 @@ def check(home: Path) -> None:
         raise ConsoleElsewhere(host)
 
 
-def _call_local_node(
-    config: ClusterConfig, control: ControlClient, command: api.Command[api.Result]
-) -> api.Result:
+def _call_local_node[Result](
+    config: ClusterConfig, control: ControlClient, command: api.Command[Result]
+) -> Result:
     """Call a node of this machine, if it has one."""
     *others, last = config.nearest_nodes
     for node in others:

@@ -6,7 +6,6 @@ import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from brokers.embedded.engine import resolver
 from brokers.embedded.engine.config import ClusterConfig, local_address
@@ -18,12 +17,10 @@ from brokers.embedded.engine.core.formation import Answer, EmptyMachine, KnownNo
 from brokers.embedded.engine.peer_list import Peer, PeerList, parse_peer
 from brokers.system.environment import MAX_NODES
 
-_T = TypeVar("_T")
 
-
-async def in_daemon_thread(function: Callable[[], _T]) -> _T:
+async def in_daemon_thread[T](function: Callable[[], T]) -> T:
     """Call ``function`` in a thread that does not delay the process's exit, as ``asyncio.to_thread`` would."""
-    future: Future[_T] = Future()
+    future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 
     def run() -> None:

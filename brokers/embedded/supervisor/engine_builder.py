@@ -77,9 +77,9 @@ def find_missing_compiler() -> str | None:
     """Return the advice for a machine without a C compiler or Python's headers, or None if it has both."""
     program = next(iter(shlex.split(c_compiler())), "cc")
     if shutil.which(program) is None:
-        return f"the C compiler {program} is missing; install it (on Debian: gcc and python3-dev)"
+        return f"the C compiler {program} is missing; install it (on Debian: gcc and libc6-dev)"
     if not Path(sysconfig.get_path("include"), "Python.h").exists():
-        return "Python's headers are missing; install them (on Debian: python3-dev)"
+        return "Python's headers are missing; install them (on Debian: python3.15-dev)"
     return None
 
 

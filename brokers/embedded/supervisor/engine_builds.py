@@ -132,7 +132,7 @@ def _is_intact(build: Path) -> bool:
     try:
         checksums: dict[str, int] = json.loads((build / CHECKSUMS_FILE).read_bytes())
         return all(_compute_checksum(build / name) == crc for name, crc in checksums.items())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

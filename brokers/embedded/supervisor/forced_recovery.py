@@ -383,12 +383,12 @@ class ForcedRecovery:
 
         await self._poll_nodes("elect leaders", api.ListSurvivors(), has_elected)
 
-    async def _poll_nodes(
+    async def _poll_nodes[Result](
         self,
         action: str,
-        command: api.Command[api.Result],
-        is_done: Callable[[str, api.Result], bool] | None = None,
-    ) -> dict[str, api.Result]:
+        command: api.Command[Result],
+        is_done: Callable[[str, Result], bool] | None = None,
+    ) -> dict[str, Result]:
         """Poll each surviving node until ``is_done`` accepts its response. Return the responses."""
         responses = {}
         for name in self._surviving_nodes.values():
@@ -409,7 +409,7 @@ class ForcedRecovery:
                 await asyncio.sleep(0.2)
         return responses
 
-    async def _call(self, node: str, command: api.Command[api.Result]) -> api.Result:
+    async def _call[Result](self, node: str, command: api.Command[Result]) -> Result:
         return await asyncio.to_thread(lambda: self._control.send(command, node=node, timeout=CALL_TIMEOUT_S))
 
 

@@ -45,7 +45,7 @@ def check_live(home: Path) -> str:
         raise Unhealthy(error.text) from error
     except TimeoutError as error:
         raise Unhealthy(f"the console did not respond within {RESPONSE_TIMEOUT_S:g} s") from error
-    except (ConfigError, ControlError, HTTPException, OSError):
+    except ConfigError, ControlError, HTTPException, OSError:
         return f"mqconsole {holder.command} is starting"
     return f"mqconsole {holder.command} is running"
 

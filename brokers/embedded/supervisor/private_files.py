@@ -73,7 +73,7 @@ def restrict(path: Path, allowed: int = 0) -> bool:
 def _restrict_tree(directory: Path, static_root: Path | None, is_recursive: bool) -> None:
     try:
         entries = [entry for entry in directory.iterdir() if entry != static_root]
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return  # Deleted meanwhile, or another user's, such as lost+found.
     is_public_path = (static_root is not None and directory in static_root.parents) or any(
         entry.is_socket() for entry in entries

@@ -149,11 +149,11 @@ class Rotator:
         """The first arguments of every rotation command: the credential, the rotation ID and the node names."""
         return self._credential, self._id, self._nodes
 
-    def _step(self, step: api.RotationStep[api.Result]) -> dict[str, api.Result]:
+    def _step[Result](self, step: api.RotationStep[Result]) -> dict[str, Result]:
         """Run a rotation step on all nodes. The fixed order lets the first node reject a concurrent rotation."""
         return {name: self._call(name, step) for name in self._nodes}
 
-    def _call(self, name: str, step: api.RotationStep[api.Result]) -> api.Result:
+    def _call[Result](self, name: str, step: api.RotationStep[Result]) -> Result:
         deadline = time.monotonic() + RECONNECT_TIMEOUT_S
         while True:
             # The steps change the credentials of this client, too.

@@ -199,7 +199,7 @@ class _Stack:
                 await asyncio.to_thread(console_host.check, self._config.home)
             except ConsoleElsewhere as error:
                 await self._defer_to(error)
-            except (ControlError, ConfigError):
+            except ControlError, ConfigError:
                 continue  # without a reachable majority, a takeover cannot be detected
 
     def _banner(self, has_demo: bool) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Literal
 
 from pydantic import Field
 
@@ -746,9 +746,6 @@ class SetTopicPermissionParameters(TopicPermissionParameters):
     )
 
 
-AnyPermission = TypeVar("AnyPermission", bound=PermissionParameters)
-
-
 def _require_user_and_vhost(cluster: Cluster, params: PermissionParameters) -> None:
     require_user(cluster, params.user)
     if find_vhost(cluster, params.vhost) is None:
@@ -767,7 +764,7 @@ def _patterns(
     return None if permission is None else [getattr(permission, name) for name in names]
 
 
-def _with_omitted_patterns(
+def _with_omitted_patterns[AnyPermission: PermissionParameters](
     params: AnyPermission, before: PermissionRow | TopicPermissionRow | None, names: Sequence[str]
 ) -> AnyPermission:
     """Fill in the patterns that ``params`` omit from the existing permission."""

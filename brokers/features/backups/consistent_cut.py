@@ -13,7 +13,7 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.content import Content
@@ -30,9 +30,6 @@ MAX_QUEUES_PER_CALL: Final = 50
 MAX_ATTEMPTS: Final = 40
 RETRY_INTERVAL_S: Final = 0.25
 """Delay between attempts while a queue has no leader or a node is unreachable."""
-
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +130,7 @@ def take_consistent_cut(
     return ConsistentCut(results, [initial_sources[key] for key in sorted(unopened | leaderless)], cut_time)
 
 
-def _retry(
+def _retry[T](
     step: Callable[[SourceMap, set[SourceKey]], dict[SourceKey, T | None]],
     source_map: SourceMap,
     refresh: Callable[[], SourceMap],
@@ -199,7 +196,7 @@ def _fetch_end_positions(
     )
 
 
-def _call_in_batches(
+def _call_in_batches[T](
     call: Callable[[str, Sequence[SourceKey]], Mapping[SourceKey, T]],
     by_node: Mapping[str, Sequence[SourceKey]],
 ) -> dict[SourceKey, T]:

@@ -13,7 +13,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, TypeVar
+from typing import Final
 
 from django.apps import apps
 from django.conf import settings
@@ -29,8 +29,6 @@ from brokers.framework.db.encrypted_fields import key_id
 from brokers.models import Cluster
 from brokers.system.environment import env
 from brokers.text.translatable import gettext as _
-
-T = TypeVar("T")
 
 _SECRET_KEY_PATH: Final = "console/secret-key.zst"  # noqa: S105  a file name
 _SESSIONS_TABLE: Final = "django_session"
@@ -58,7 +56,7 @@ def is_included(cluster: Cluster, selection: Selection) -> bool:
     return cluster.kind == Cluster.Kind.EMBEDDED and not selection and exclusion_reason() is None
 
 
-def save(store: Store, keys: Keys, backup: str, progress: T) -> Generator[T, None, ConsoleDatabase]:
+def save[T](store: Store, keys: Keys, backup: str, progress: T) -> Generator[T, None, ConsoleDatabase]:
     """Write the database into ``backup``, yielding ``progress`` after each file. Raises BackupError."""
     if keys.encrypting is None:
         raise BackupError(_("The console's database is saved only in encrypted backups. Set MQ_BACKUP_KEY."))

@@ -39,7 +39,7 @@ def import_definitions(cluster: Cluster, raw: bytes) -> Backup:
     """Store the JSON ``raw`` as a backup of ``cluster``. Raises BackupError if it is invalid."""
     try:
         document = json.loads(raw) if len(raw) <= MAX_FILE_BYTES else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = None
     sections = {}
     if isinstance(document, dict):

@@ -120,7 +120,7 @@ def restore_messages(
     run_id: str,
     cursor: RestoreCursor | None = None,
     max_batch_messages: int | None = None,
-) -> Generator[BatchResult, None, None]:
+) -> Generator[BatchResult]:
     """Restore the messages of ``targets`` in order from ``cursor``, yielding after each batch.
 
     Batches already written under the same ``run_id`` are not written again, provided that ``backup``,
@@ -215,7 +215,7 @@ def batch_origin_id(run_id: str, source: SourceKey, target: SourceKey) -> str:
 
 def _batches(
     backup: BackupReader, targets: Sequence[RestoreTarget], cursor: RestoreCursor, max_batch_messages: int
-) -> Generator[_Batch, None, None]:
+) -> Generator[_Batch]:
     with ThreadPoolExecutor(1) as reader:
         for index in range(cursor.target, len(targets)):
             target = targets[index]

@@ -37,7 +37,9 @@ def read_arguments(original: TaskMessage, masked: TaskMessage) -> Arguments:
     if values is None or masked_values is None:
         return described
     headers = original.row["headers"]
-    if not all(map(_is_described_by, values, (headers.get("argsrepr"), headers.get("kwargsrepr")))):
+    if not all(
+        map(_is_described_by, values, (headers.get("argsrepr"), headers.get("kwargsrepr")), strict=False)
+    ):
         return described
     try:
         args, kwargs = map(_format, masked_values)
@@ -56,7 +58,7 @@ def _format(value: object) -> str:
 def _decode(message: TaskMessage) -> tuple[object, object] | None:
     try:
         body = json.loads(message.row["payload"])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     match body:
         case [list(args), dict(kwargs), *_]:

@@ -125,7 +125,7 @@ def read_canvas(message: TaskMessage) -> Canvas:
             errbacks=_read_flows(embedded.get("errbacks"), 0),
         )
         return Canvas(call, _read_chain(embedded, 0))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return Canvas(Call(name, message.task_id, slot), is_readable=False)
 
 

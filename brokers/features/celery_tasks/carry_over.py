@@ -128,7 +128,7 @@ class CarryOver:
                         missing.remove(message.task_id)
                     if not missing:
                         break
-            except (NotFound, HistoryNotEnabled):
+            except NotFound, HistoryNotEnabled:
                 continue
             except TimeoutError:
                 return messages, False

@@ -83,7 +83,7 @@ def decode_events(content_type: str | None, body: bytes) -> DecodedEvents:
         return DecodedEvents([], 1)
     try:
         content = json.loads(body)  # Unlike msgspec, this accepts the lone surrogates that Celery can send.
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return DecodedEvents([], 1)
     items = content if isinstance(content, list) else [content]
     events = [event for item in items[:MAX_EVENTS_PER_MESSAGE] if (event := _convert(item)) is not None]
@@ -93,7 +93,7 @@ def decode_events(content_type: str | None, body: bytes) -> DecodedEvents:
 def _convert(item: object) -> Event | None:
     try:
         event = msgspec.convert(item, Event)
-    except (msgspec.ValidationError, UnicodeEncodeError):
+    except msgspec.ValidationError, UnicodeEncodeError:
         return None
     is_task_event = event.type.startswith("task-") and is_short_string(event.uuid)
     return event if is_task_event or event.type.startswith("worker-") else None

@@ -106,7 +106,7 @@ def _follow(subscription: TaskSubscription, token: str, stop: threading.Event) -
                     fault_count = 0
                     follower.wait(stop)
             continue
-        except (DatabaseError, TaskSubscription.DoesNotExist):
+        except DatabaseError, TaskSubscription.DoesNotExist:
             raise
         except ClusterError as error:
             reason = str(error)

@@ -315,7 +315,7 @@ class MessageMatcher:
                 task_ids.discard(message.task_id)
                 if not (task_ids or self._has_index or selection.end):
                     break
-        except (NotFound, HistoryNotEnabled):
+        except NotFound, HistoryNotEnabled:
             return  # The queue has no messages that could match.
 
     def _assign(self, join: Join, runs: Sequence[EndedRun]) -> list[EndedRun]:

@@ -282,7 +282,7 @@ class TaskReader:
                     if page.resume_at is not None and clock.monotonic() > deadline:
                         self.is_complete = False
                         break
-            except (NotFound, HistoryNotEnabled):
+            except NotFound, HistoryNotEnabled:
                 continue
 
     def load(

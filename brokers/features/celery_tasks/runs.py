@@ -306,7 +306,7 @@ def _receive(event: Event, key: int) -> Run:
 def _parse_eta(text: str | None) -> float:
     try:
         return datetime.fromisoformat(text).timestamp() if text else 0.0
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
-from typing import ClassVar, Final, NamedTuple, TypeVar
+from typing import ClassVar, Final, NamedTuple
 
 from pydantic import Field
 
@@ -166,9 +166,6 @@ class RedriveParameters(SelectionParameters, DestinationParameters):
     @property
     def has_exchange(self) -> bool:
         return bool(self.exchange)
-
-
-AnySelection = TypeVar("AnySelection", bound=SelectionParameters)
 
 
 class RemovalCursor(Cursor):
@@ -729,7 +726,7 @@ class OtherDeadLetterQueues:
             return 0
 
 
-def resolve_selection(
+def resolve_selection[AnySelection: SelectionParameters](
     row: models.Cluster, cluster: Cluster, params: AnySelection
 ) -> tuple[AnySelection, list[str], tuple[Filter, ...]]:
     """Resolve the selection to a message count and an end position.

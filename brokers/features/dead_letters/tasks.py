@@ -161,7 +161,7 @@ def read_arguments(row: Message) -> tuple[list[Any], JsonObject]:
 def _parse_arguments(body: bytes) -> tuple[list[Any], JsonObject] | None:
     try:
         content = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     match content:
         case [list(args), dict(kwargs), *_] | {"args": list(args), "kwargs": dict(kwargs)}:

@@ -46,7 +46,7 @@ from brokers.framework.operations.base import (
 )
 from brokers.framework.operations.parameters import ClusterParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
-from brokers.framework.operations.results import Cursor, OmitIfNone, R, Result
+from brokers.framework.operations.results import Cursor, OmitIfNone, Result
 from brokers.system import clock
 from brokers.text.formatting import duration
 from brokers.text.translatable import gettext as _
@@ -59,7 +59,7 @@ STANDBY_DURATION_S: Final = 20
 """Time for which the demo's standby follows, so that the user can look at the Standby page."""
 
 
-class DemoOperation(OperationType[ClusterParameters, R]):
+class DemoOperation[R: Result](OperationType[ClusterParameters, R]):
     """Base class of the demo operations. They create and delete a virtual host, so they are for administrators."""
 
     parameter_model = ClusterParameters

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.domain.errors import ClusterError, RequestRejected
@@ -308,7 +308,6 @@ MAX_OTHER_PROBE_NODES: Final = 4
 """Max nodes, besides the faulted one, that lead a probe queue."""
 STEPS_PER_STAGE: Final = 6
 
-T = TypeVar("T")
 ReplicaSet = frozenset[tuple[QueueKey, str]]
 """A set of replicas, as pairs of queue key and node name."""
 
@@ -334,7 +333,7 @@ class StageProgress:
     fault: InjectedFault
 
 
-StageSteps = Generator[StageProgress, None, T]
+type StageSteps[T] = Generator[StageProgress, None, T]
 
 
 def undo(cluster: Cluster, fault: InjectedFault) -> None:
@@ -645,7 +644,7 @@ def _delete_probe_queue(probes: Probes) -> None:
         )
 
 
-def _none_on_cluster_error(request: Callable[[], T]) -> T | None:
+def _none_on_cluster_error[T](request: Callable[[], T]) -> T | None:
     """Return the result of ``request``, or None on a cluster error, which is expected during a drill."""
     try:
         return request()

@@ -144,7 +144,7 @@ class DrillView(OperationView):
         try:
             target = self.parameters(form).drill_target
             return ", ".join(target.nodes(self.cluster.adapter().status()))
-        except (ValueError, ClusterError):
+        except ValueError, ClusterError:
             return ""
 
     def extra_context(self, form: QueryDict) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 from urllib.parse import quote, unquote, urlsplit
 
 from pydantic import Field, field_validator
@@ -125,14 +125,11 @@ class SetUpstreamParameters(SetLinkParameters):
     uri: LongSecret = Field(default=None, description=_URI_HELP)
 
 
-AnyLink = TypeVar("AnyLink", bound=LinkParameters)
-
-
 class LinkResult(Result):
     name: str
 
 
-class LinkOperation(OperationType[AnyLink, LinkResult]):
+class LinkOperation[AnyLink: LinkParameters](OperationType[AnyLink, LinkResult]):
     result_model = LinkResult
     # A link can have its ends in any virtual host, so a role that is limited to some queues is not enough.
     access = WRITES_CLUSTER

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from hashlib import blake2b
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from django.core import signing
@@ -23,8 +23,6 @@ from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.system import clock
 from brokers.system.threads import map_concurrently
 from brokers.text.naming import queue_name
-
-T = TypeVar("T")
 
 MAX_WARNINGS: Final = 10
 MAX_WARNING_CHARS: Final = 400
@@ -151,7 +149,7 @@ def _is_unfinished(page: ScanPage | ClusterError) -> bool:
     return isinstance(page, ScanPage) and page.resume_at is not None
 
 
-class MergedScan(ABC, Generic[T]):
+class MergedScan[T](ABC):
     """Finds the newest matches in several queues, which it visits in the order of their keys."""
 
     def __init__(self, queues: Iterable[QueueKey], page_size: int, concurrency: int = 1) -> None:

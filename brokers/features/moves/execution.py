@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import cache
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.adapters.interfaces.shovels import Endpoint
@@ -69,8 +69,6 @@ from brokers.text.translatable import join_texts
 MAX_REPORTED_WAITS: Final = 3
 MAX_REPORTED_QUEUES: Final = 50
 """Queues whose progress is stored with the operation."""
-
-AnyMoveCursor = TypeVar("AnyMoveCursor", bound=MoveCursor)
 
 
 def queue_names(params: MoveParameters) -> Sequence[str]:
@@ -164,7 +162,7 @@ def _storage_change(
     return StorageChange(before, storage_of_arrivals(*destination), has_expiration=has_expiration)
 
 
-class MoveRun(Transport, Generic[AnyMoveCursor]):
+class MoveRun[AnyMoveCursor: MoveCursor](Transport):
     """Reads the queues of a move for the controller, and runs their shovels until all queues are idle.
 
     The risk of message loss is checked at every poll. A queue at risk stops moving, and the others continue.

@@ -110,7 +110,7 @@ def _resolve(host: str) -> set[str]:
     """Return the IP addresses of ``host``, or its name if it has none."""
     try:
         return {str(info[4][0]) for info in socket.getaddrinfo(host.strip("[]"), None)} if host else set()
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return {host}
 
 

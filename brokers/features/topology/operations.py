@@ -36,12 +36,12 @@ from brokers.framework.operations.inflows import find_inflows
 from brokers.framework.operations.parameters import (
     JsonObject,
     Name,
-    P,
+    Parameters,
     QueueParameters,
     VHostParameters,
 )
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S, differences, verify_deleted
-from brokers.framework.operations.results import R, Result
+from brokers.framework.operations.results import Result
 from brokers.framework.operations.routing_access import forwards_messages, starts_federation
 from brokers.framework.operations.side_effects import (
     EXPIRY_NOTICE,
@@ -173,7 +173,7 @@ class BindingResult(Result):
     destination: str
 
 
-class TopologyOperation(OperationType[P, R]):
+class TopologyOperation[P: Parameters, R: Result](OperationType[P, R]):
     """An operation on an exchange, a binding or a policy."""
 
     access = WRITES_CLUSTER

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple
 
 from pydantic import Field
 
@@ -73,10 +73,7 @@ class SelectionParameters(QueuesParameters):
             yield Filter(text=_("Only queues in virtual host %s") % self.in_vhost)
 
 
-Selection = TypeVar("Selection", bound=SelectionParameters)
-
-
-class TrafficControlOperation(BulkOperation[Selection]):
+class TrafficControlOperation[Selection: SelectionParameters](BulkOperation[Selection]):
     """An operation on the deliveries of queues that are listed or that match a pattern."""
 
     required_capability: ClassVar[Capability | None] = "control_traffic"

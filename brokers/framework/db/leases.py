@@ -18,7 +18,7 @@ from datetime import timedelta
 from functools import cache
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.db import DatabaseError, connection
 from django.db.models import Model, Q, QuerySet
@@ -36,12 +36,11 @@ _PROC: Final = Path("/proc")
 _DEAD_STATES: Final = frozenset("ZX")
 """States of a process that has exited but has not been reaped; see proc_pid_stat(5)."""
 
-Row = TypeVar("Row", bound=Model)
 
 logger = logging.getLogger(__name__)
 
 
-def unleased(queryset: QuerySet[Row], duration: timedelta) -> QuerySet[Row]:
+def unleased[Row: Model](queryset: QuerySet[Row], duration: timedelta) -> QuerySet[Row]:
     """Return the rows whose lease is absent, expired, or held by a dead process."""
     now = timezone.now()
     latest_valid_expiry = now + duration + MAX_CLOCK_SKEW
@@ -51,7 +50,7 @@ def unleased(queryset: QuerySet[Row], duration: timedelta) -> QuerySet[Row]:
     return queryset.filter(expired | Q(lease__in=list(dead_tokens)))
 
 
-def acquire(queryset: QuerySet[Row], duration: timedelta, token: str = "", **changes: Any) -> str:
+def acquire[Row: Model](queryset: QuerySet[Row], duration: timedelta, token: str = "", **changes: Any) -> str:
     """Lease every unleased row in ``queryset`` and apply ``changes``.
 
     Return the lease token, or an empty string if no row was available.
@@ -63,13 +62,13 @@ def acquire(queryset: QuerySet[Row], duration: timedelta, token: str = "", **cha
     return token if acquired else ""
 
 
-def renew(queryset: QuerySet[Row], duration: timedelta, token: str, **changes: Any) -> bool:
+def renew[Row: Model](queryset: QuerySet[Row], duration: timedelta, token: str, **changes: Any) -> bool:
     """Extend the lease and apply ``changes``. Return whether the lease is still held."""
     return bool(queryset.filter(lease=token).update(leased_until=timezone.now() + duration, **changes))
 
 
 @contextmanager
-def keep_alive(queryset: QuerySet[Row], duration: timedelta, token: str) -> Iterator[None]:
+def keep_alive[Row: Model](queryset: QuerySet[Row], duration: timedelta, token: str) -> Iterator[None]:
     """Renew a lease in a background thread while the block runs.
 
     A single command or upload can outlast the lease, and another process would then repeat the work.
@@ -84,7 +83,7 @@ def keep_alive(queryset: QuerySet[Row], duration: timedelta, token: str) -> Iter
         done.set()
 
 
-def _renew_until_done(
+def _renew_until_done[Row: Model](
     queryset: QuerySet[Row], duration: timedelta, token: str, done: threading.Event
 ) -> None:
     deadline = clock.monotonic() + MAX_RENEWAL_S
@@ -99,7 +98,7 @@ def _renew_until_done(
         connection.close()
 
 
-def run_per_row(
+def run_per_row[Row: Model](
     queryset: QuerySet[Row],
     work: Callable[[Row, threading.Event], None],
     stop: threading.Event,
@@ -145,7 +144,7 @@ def run_per_row(
 
 
 @contextmanager
-def run_in_background(
+def run_in_background[Row: Model](
     queryset: QuerySet[Row],
     work: Callable[[Row, threading.Event], None],
     poll_interval_s: float,
@@ -163,7 +162,7 @@ def run_in_background(
         thread.join()
 
 
-def release(queryset: QuerySet[Row], token: str, **changes: Any) -> bool:
+def release[Row: Model](queryset: QuerySet[Row], token: str, **changes: Any) -> bool:
     """Release the lease and apply ``changes``. Return whether it was still held."""
     return bool(queryset.filter(lease=token).update(lease="", leased_until=None, **changes))
 

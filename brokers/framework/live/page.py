@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
-from typing import Any, ClassVar, Final, Generic, TypeVar, cast
+from typing import Any, ClassVar, Final, cast
 from urllib.parse import urlencode
 
 from django.http import QueryDict
@@ -33,7 +33,6 @@ from brokers.framework.live.watcher import get_state
 from brokers.framework.operations import visible_operations
 from brokers.system import clock
 
-T = TypeVar("T")
 Context = Mapping[str, Any]
 
 
@@ -80,7 +79,7 @@ class AppendOnlyList:
 
 
 @dataclass(frozen=True, slots=True)
-class QueryResult(Generic[T]):
+class QueryResult[T]:
     """The outcome of ``Page.query_cluster``."""
 
     is_loaded: bool
@@ -195,7 +194,7 @@ class Page:
         self._memo.clear()
         self.feed_version += 1
 
-    def memoize(self, name: object, compute: Callable[[], T], depends_on: object = None) -> T:
+    def memoize[T](self, name: object, compute: Callable[[], T], depends_on: object = None) -> T:
         """Return ``compute()``, cached until ``depends_on`` or the operations, events or alerts change."""
         if name not in self._memo or self._memo[name][0] != depends_on:
             self._memo[name] = depends_on, compute()
@@ -236,7 +235,7 @@ class Page:
         """The number of problems in the base layout, which every page updates when alerts or nodes change."""
         return Part("layout/_alerts.html")
 
-    def query_cluster(self, query_key: Hashable, fetch: Callable[[], T]) -> QueryResult[T]:
+    def query_cluster[T](self, query_key: Hashable, fetch: Callable[[], T]) -> QueryResult[T]:
         """Call ``fetch`` through the query cache. ``query_key`` is its cache key within the cluster."""
         key = (self.cluster.pk, self.cluster.masking, query_key)
         result: CachedResult[T] | None

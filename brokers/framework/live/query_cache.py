@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from django.db import close_old_connections
 
@@ -20,7 +20,6 @@ from brokers.system import clock
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 MAX_AGE_S: Final = 0.5
 """The age up to which HTTP requests reuse a query result, which limits the load from many simultaneous reloads."""
@@ -31,7 +30,7 @@ THREADS_PER_CLUSTER: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
-class CachedResult(Generic[T]):
+class CachedResult[T]:
     """A query's value, or the error message if it failed."""
 
     value: T | None = None
@@ -56,7 +55,7 @@ class QueryCache:
         self._entries: dict[Hashable, _Entry] = {}
         self._pools: dict[Hashable, ThreadPoolExecutor] = {}
 
-    def get(self, key: Hashable, fetch: Callable[[], T]) -> CachedResult[T]:
+    def get[T](self, key: Hashable, fetch: Callable[[], T]) -> CachedResult[T]:
         """Return the result for ``key``, calling ``fetch`` and blocking unless the cache is fresh."""
         with self._lock:
             entry = self._entry(key)
@@ -64,7 +63,9 @@ class QueryCache:
                 return entry.result
         return self._fetch(key, fetch)
 
-    def get_nowait(self, key: Hashable, fetch: Callable[[], T], max_age_s: float) -> CachedResult[T] | None:
+    def get_nowait[T](
+        self, key: Hashable, fetch: Callable[[], T], max_age_s: float
+    ) -> CachedResult[T] | None:
         """Return the cached result without blocking, or None if there is none yet.
 
         A result older than ``max_age_s`` is refreshed in the background.
@@ -113,7 +114,7 @@ class QueryCache:
         entry.last_used_at = now
         return entry
 
-    def _fetch(self, key: Hashable, fetch: Callable[[], T]) -> CachedResult[T]:
+    def _fetch[T](self, key: Hashable, fetch: Callable[[], T]) -> CachedResult[T]:
         started_at = clock.monotonic()
         try:
             result = CachedResult(fetch())
@@ -126,7 +127,7 @@ class QueryCache:
                 entry.fetched_at = started_at
         return result
 
-    def _fetch_in_background(self, key: Hashable, fetch: Callable[[], T]) -> None:
+    def _fetch_in_background[T](self, key: Hashable, fetch: Callable[[], T]) -> None:
         try:
             self._fetch(key, fetch)
         except Exception:

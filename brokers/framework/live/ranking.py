@@ -14,7 +14,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from dataclasses import dataclass
 from itertools import islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from brokers.domain.types import Queue, QueueKey
 
@@ -26,9 +26,6 @@ MAX_CACHE_ENTRIES: Final = 200
 SPARSE_FILTER_RATIO: Final = 8
 """If fewer than 1/n of the queues match a filter, sorting the matches is faster than scanning all queues."""
 
-K = TypeVar("K", bound=Hashable)
-T = TypeVar("T")
-F = TypeVar("F", bound="_IncrementalView")
 QueuePredicate = Callable[[Queue], bool]
 Entry = tuple[Any, tuple[str, str, str], QueueKey]
 """A queue's entry in a sort order: (sort value, name tiebreaker, queue key)."""
@@ -100,7 +97,9 @@ class QueueIndex:
     def _order(self, sort: Sort) -> _Order:
         return self._get_updated(self._orders, sort.name, lambda: _Order(sort))
 
-    def _get_updated(self, cache: OrderedDict[K, F], name: K, factory: Callable[[], F]) -> F:
+    def _get_updated[K: Hashable, F: _IncrementalView](
+        self, cache: OrderedDict[K, F], name: K, factory: Callable[[], F]
+    ) -> F:
         view = cache.get(name)
         if view is None:
             view = factory()
@@ -110,7 +109,7 @@ class QueueIndex:
         return view
 
 
-def _cache_put(cache: OrderedDict[K, T], name: K, value: T) -> None:
+def _cache_put[K: Hashable, T](cache: OrderedDict[K, T], name: K, value: T) -> None:
     cache[name] = value
     if len(cache) > MAX_CACHE_ENTRIES:
         cache.popitem(last=False)

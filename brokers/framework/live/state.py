@@ -11,7 +11,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import reduce
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from brokers.domain.health import Health
 from brokers.domain.types import CONSOLE_VHOST, ClusterUpdate, Node, Queue, QueueKey, SiteRole
@@ -20,8 +20,6 @@ from brokers.framework.live.ranking import QueueFilter, QueueIndex
 from brokers.framework.permissions.permission_scope import Scope
 from brokers.system.clock import monotonic
 from brokers.system.network.change_stream import update_records
-
-T = TypeVar("T")
 
 UNREACHABLE_AFTER_S: Final = 2.0
 """A cluster is reported as unreachable only after this delay. Switching to another node takes less."""
@@ -377,7 +375,7 @@ class State:
         """True if updates have stopped although the cluster is not known to be unreachable."""
         return self._clock() - self._updated_at > STALE_AFTER_S
 
-    def derive(self, name: object, compute: Callable[[], T], depends_on: object = None) -> T:
+    def derive[T](self, name: object, compute: Callable[[], T], depends_on: object = None) -> T:
         """Return ``compute()``, cached under ``name`` until ``depends_on`` changes, or by default the state."""
         version = self.version if depends_on is None else depends_on
         cached = self._derived.get(name)

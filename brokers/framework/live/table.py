@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from urllib.parse import urlencode
 
 from django.db.models import QuerySet
@@ -12,8 +12,6 @@ from django.http import QueryDict
 from django.utils.functional import Promise
 
 from brokers.framework.live.page import Page
-
-Row = TypeVar("Row")
 
 PAGE_SIZE: Final = 50
 
@@ -41,7 +39,7 @@ def paginate_queryset(
 
 
 @dataclass(frozen=True, slots=True)
-class Column(Generic[Row]):
+class Column[Row]:
     """A table column: its URL name, heading and sort key (None if it is not sortable).
 
     Numeric columns are right-aligned and sort in descending order first. A column is hidden until selected if
@@ -57,7 +55,7 @@ class Column(Generic[Row]):
 
 
 @dataclass(frozen=True, slots=True)
-class TablePage(Generic[Row]):
+class TablePage[Row]:
     """One page of table rows, with its position in the full result."""
 
     rows: Sequence[Row]
@@ -69,14 +67,14 @@ class TablePage(Generic[Row]):
     total_count: int
 
 
-def paginate(
+def paginate[Row](
     rows: Sequence[Row], params: Mapping[str, str], total: int = 0, size: int = PAGE_SIZE
 ) -> TablePage[Row]:
     """Return the requested page of ``rows``. ``total`` is the row count without filters."""
     return paginate_with(len(rows), lambda start, limit: rows[start : start + limit], params, total, size)
 
 
-def paginate_with(
+def paginate_with[Row](
     match_count: int,
     fetch_rows: Callable[[int, int], Sequence[Row]],
     params: Mapping[str, str],
@@ -93,7 +91,7 @@ def paginate_with(
     )
 
 
-class Table(Generic[Row]):
+class Table[Row]:
     """A table's column definitions. The user's choices are in the page's parameters, not here."""
 
     def __init__(self, columns: Sequence[Column[Row]], sort: str) -> None:

@@ -90,7 +90,7 @@ def requirements_of(operation: Operation) -> list[Requirement]:
     try:
         kind = OPERATION_TYPES[operation.kind]
         return kind.requirements(operation.cluster, kind.load(operation.params))
-    except (KeyError, ValidationError):
+    except KeyError, ValidationError:
         # Another release stored this type or these parameters, so the resources are unknown.
         return list(Access(reads=(CLUSTER,), writes=(CLUSTER,)))
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from itertools import chain
-from typing import Any, ClassVar, Final, Generic, TypeVar, final, get_args
+from typing import Any, ClassVar, Final, final, get_args
 
 from django.utils.functional import Promise
 from pydantic import ValidationError
@@ -30,9 +30,9 @@ from brokers.domain.runners import Runner, run_as
 from brokers.domain.types import Capability, Queue, QueueKey
 from brokers.framework.message_audit import record_message_access
 from brokers.framework.operations.filters import Filter
-from brokers.framework.operations.parameters import P, Parameters, QueueParameters
+from brokers.framework.operations.parameters import Parameters, QueueParameters
 from brokers.framework.operations.readback import METADATA_TIMEOUT_S
-from brokers.framework.operations.results import C, Cursor, R, StoredModel
+from brokers.framework.operations.results import Cursor, Result, StoredModel
 from brokers.framework.operations.risks import Risk, risk_id, risk_refusal, risks_of, types_of
 from brokers.framework.operations.stored_plan import StoredEffect, StoredPlan, StoredRisk
 from brokers.framework.permissions.authorization import (
@@ -58,14 +58,12 @@ MAX_STORED_EFFECTS: Final = 1000
 NO_PARAMETERS: Final[Any] = Parameters()
 """The default of ``Plan.params``, for operations that have no parameters."""
 
-AnyQueue = TypeVar("AnyQueue", bound=QueueParameters)
-OuterCursor = TypeVar("OuterCursor", bound=Cursor)
 Report = Callable[[int, str], None]
 """Progress callback, called with the percentage completed and a description of the current step."""
 
 
 @dataclass(frozen=True, slots=True)
-class Plan(Generic[P]):
+class Plan[P: Parameters]:
     """The dry run of an operation, described in sentences for the operator.
 
     A plan with a ``refusal`` must not be run. ``basis`` is the cluster state that the plan depends on. If it
@@ -162,7 +160,7 @@ def _refuse_on_standby(cluster: Cluster, effects: Sequence[Effect]) -> None:
         )
 
 
-def _with_risks(plan: Plan[P], params: P) -> Plan[P]:
+def _with_risks[P: Parameters](plan: Plan[P], params: P) -> Plan[P]:
     """Refuse ``plan`` unless ``params`` accept all of its risks, and limit the acceptance to these risks."""
     if accepted := params.accept_risks:  # The run checks them again, because settings can change.
         ids = sorted({risk_id(effect) for effect in plan.effects if effect.cause})
@@ -175,7 +173,7 @@ def _with_risks(plan: Plan[P], params: P) -> Plan[P]:
     return replace(plan, refusal=risk_refusal(plan.effects, params), basis=basis)
 
 
-class OperationType(ABC, Generic[P, R]):
+class OperationType[P: Parameters, R: Result](ABC):
     """Base class of operation types, which the UI, the API, commands and the audit log all use."""
 
     name: ClassVar[str]
@@ -328,7 +326,7 @@ class OperationType(ABC, Generic[P, R]):
         return _(self.success_message) % dict(result)
 
 
-class AccessOperation(OperationType[P, R]):
+class AccessOperation[P: Parameters, R: Result](OperationType[P, R]):
     """An operation on a broker's virtual hosts, users or permissions."""
 
     access = ADMINISTERS_CLUSTER
@@ -336,7 +334,7 @@ class AccessOperation(OperationType[P, R]):
     verify_timeout_s = METADATA_TIMEOUT_S
 
 
-class QueueOperation(OperationType[AnyQueue, R]):
+class QueueOperation[AnyQueue: QueueParameters, R: Result](OperationType[AnyQueue, R]):
     def target(self, params: AnyQueue) -> str:
         return queue_name(params.vhost, params.name)
 
@@ -349,7 +347,7 @@ RETRYABLE_ERRORS: Final = (ClusterUnavailable, OutcomeUnknown, TemporarilyUnavai
 
 
 @dataclass(frozen=True, slots=True)
-class Step(Generic[C]):
+class Step[C: Cursor]:
     """A checkpoint of a background operation.
 
     ``cursor`` is the state from which another process can resume, so it must describe only completed work.
@@ -368,13 +366,13 @@ class Step(Generic[C]):
     note: str = ""
     is_uninterruptible: bool = False
 
-    def with_cursor(self, cursor: OuterCursor) -> Step[OuterCursor]:
+    def with_cursor[OuterCursor: Cursor](self, cursor: OuterCursor) -> Step[OuterCursor]:
         """Return this step with the cursor of an operation that runs another one as a part of its work."""
         return Step(cursor, self.done, self.total, self.cost, self.note, self.is_uninterruptible)
 
 
 @dataclass(frozen=True, slots=True)
-class Job(Generic[P, C]):
+class Job[P: Parameters, C: Cursor]:
     """One attempt at running a background operation."""
 
     pk: int
@@ -402,7 +400,7 @@ class ShovelTarget:
     """None stands for all queues."""
 
 
-class BackgroundOperation(OperationType[P, R], Generic[P, R, C]):
+class BackgroundOperation[P: Parameters, R: Result, C: Cursor](OperationType[P, R]):
     """An operation whose ``steps`` run in a worker and can be rate limited, paused, canceled and resumed."""
 
     cursor_model: type[C]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from django.utils.functional import Promise
 from pydantic import Field
@@ -89,10 +89,7 @@ class QueuesParameters(Parameters):
         return self.replace(queues=[list(key) for key in keys], **single)
 
 
-Queues = TypeVar("Queues", bound=QueuesParameters)
-
-
-class BulkOperation(OperationType[Queues, BulkResult]):
+class BulkOperation[Queues: QueuesParameters](OperationType[Queues, BulkResult]):
     """An operation that does the same to each of its ``queues``.
 
     Each queue is read back immediately after its change, before clients can undo it. ``verify_result`` repeats only
@@ -168,7 +165,7 @@ class BulkOperation(OperationType[Queues, BulkResult]):
         return len(problems) < len(params.queues)
 
 
-class BackgroundBulkOperation(BackgroundOperation[Queues, BulkResult, BulkCursor]):
+class BackgroundBulkOperation[Queues: QueuesParameters](BackgroundOperation[Queues, BulkResult, BulkCursor]):
     """Runs the bulk operation ``inner`` in a worker, so that it reports progress and can be canceled.
 
     The parameters and the result are those of ``inner``.

@@ -35,7 +35,6 @@ MAX_LIST_LENGTH: Final = 1000
 _TRUSTED: Final = "trusted"
 """The validation context for values that come from the console itself and not from a request."""
 
-T = TypeVar("T")
 RiskType = Literal["loss", "reordering", "alteration", "duplication", "delay", "access"]
 
 
@@ -89,6 +88,8 @@ def _wrap_secret(value: object, info: ValidationInfo) -> object:
     return value
 
 
+# Pydantic does not add the metadata of an alias that a ``type`` statement defines to the field.
+T = TypeVar("T")
 Internal = Annotated[T, _INTERNAL]
 """A field that a plan resolves or that trusted code sets. Requests cannot set it, and the API schema omits it."""
 Name = Annotated[str, Length(MAX_NAME_LENGTH)]
@@ -186,9 +187,6 @@ class Parameters(BaseModel):
         return False
 
 
-P = TypeVar("P", bound=Parameters)
-
-
 class VHostParameters(Parameters):
     vhost: Name = Field(title=gettext_noop("Virtual host"), description="Name of the virtual host.")
 
@@ -207,7 +205,7 @@ class ClusterParameters(Parameters):
     cluster: Internal[str] = Field(default="", description="Slug of the cluster.")
 
 
-class HasParameterModel(Protocol[P]):
+class HasParameterModel[P: Parameters](Protocol):
     parameter_model: type[P]
 
 
@@ -216,7 +214,7 @@ def is_trusted(info: ValidationInfo) -> bool:
     return bool(info.context == _TRUSTED)
 
 
-def parse_parameters(kind: HasParameterModel[P], raw: Mapping[str, Any]) -> P:
+def parse_parameters[P: Parameters](kind: HasParameterModel[P], raw: Mapping[str, Any]) -> P:
     """Validate the parameters of an API request or a command.
 
     Raises ``ValueError`` with the path of the first invalid parameter. The message never contains its value.

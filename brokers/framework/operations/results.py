@@ -15,6 +15,7 @@ from pydantic_core import CoreSchema, core_schema
 
 logger = logging.getLogger(__name__)
 
+# Pydantic ignores the field options in an alias that a ``type`` statement defines.
 T = TypeVar("T")
 
 OmitIfNone = Annotated[T | None, Field(exclude_if=lambda value: value is None)]
@@ -100,7 +101,3 @@ class Cursor(StoredModel):
     Every field has a default, and the defaults describe a run that has not started. A run may change its cursor
     in place, because the worker saves each step before the next one starts.
     """
-
-
-R = TypeVar("R", bound=Result)
-C = TypeVar("C", bound=Cursor)

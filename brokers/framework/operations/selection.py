@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
 from itertools import islice
-from typing import Annotated, Any, ClassVar, Final, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Self
 
 from pydantic import ConfigDict, Field, ValidationInfo, model_validator
 from pydantic.fields import FieldInfo
@@ -44,7 +44,7 @@ from brokers.framework.operations.parameters import (
     QueueParameters,
     is_trusted,
 )
-from brokers.framework.operations.results import R
+from brokers.framework.operations.results import Result
 from brokers.framework.operations.search_gaps import describe_search_gaps
 from brokers.framework.permissions.authorization import Access, Resource
 from brokers.system import clock
@@ -185,10 +185,7 @@ class QueuedMessageParameters(MessageParameters):
         return replace(super().selection, end=min(ends, default=None))
 
 
-Selecting = TypeVar("Selecting", bound=MessageParameters)
-
-
-class MessageOperation(QueueOperation[Selecting, R]):
+class MessageOperation[Selecting: MessageParameters, R: Result](QueueOperation[Selecting, R]):
     """An operation on a selection of messages."""
 
     def executor_for(self, params: Selecting) -> OperationType[Selecting, R]:
@@ -205,7 +202,7 @@ class MessageOperation(QueueOperation[Selecting, R]):
         return variant
 
 
-def bind_selection(
+def bind_selection[Selecting: MessageParameters](
     row: models.Cluster, cluster: Cluster, params: Selecting, limit: int | None = None
 ) -> Selecting:
     """Limit ``params`` to the messages that the user's list shows now. Raises ``PreconditionFailed``.
@@ -231,7 +228,9 @@ def bind_selection(
     return params.replace(groups=causes, masking_rules=sorted(mask.rules))
 
 
-def _resolve_masked_search(browser: MessageBrowser, params: Selecting, limit: int | None) -> Selecting:
+def _resolve_masked_search[Selecting: MessageParameters](
+    browser: MessageBrowser, params: Selecting, limit: int | None
+) -> Selecting:
     """Replace a search with the positions that match after masking, so that it cannot match hidden values."""
     gaps = Counter[str]()
     deadline = clock.monotonic() + MASKED_SEARCH_TIMEOUT_S

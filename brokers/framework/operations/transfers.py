@@ -22,8 +22,8 @@ from brokers.framework.operations.conservation import (
     preflight,
     reconcile,
 )
-from brokers.framework.operations.parameters import P
-from brokers.framework.operations.results import C, R
+from brokers.framework.operations.parameters import Parameters
+from brokers.framework.operations.results import Cursor, Result
 from brokers.framework.operations.side_effects import (
     can_dead_letter_unconsumed,
     create_router,
@@ -34,7 +34,7 @@ from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_noop
 
 
-class MessageTransfer(BackgroundOperation[P, R, C]):
+class MessageTransfer[P: Parameters, R: Result, C: Cursor](BackgroundOperation[P, R, C]):
     """An operation that copies or moves messages. Its plan is checked for risks, and its result for losses."""
 
     can_be_partial = True

@@ -10,9 +10,9 @@ from brokers.adapters.interfaces.statistics import forbid_statistics
 from brokers.domain.errors import ClusterError
 from brokers.domain.runners import InFlight
 from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType
-from brokers.framework.operations.parameters import P
+from brokers.framework.operations.parameters import Parameters
 from brokers.framework.operations.readback import FinalProblem
-from brokers.framework.operations.results import R
+from brokers.framework.operations.results import Result
 from brokers.models import Operation
 from brokers.system import clock
 from brokers.system.polling import Poller
@@ -36,7 +36,9 @@ class Outcome:
 
 
 @forbid_statistics()
-def verify_outcome(kind: OperationType[P, R], cluster: Cluster, params: P, result: R) -> Outcome:
+def verify_outcome[P: Parameters, R: Result](
+    kind: OperationType[P, R], cluster: Cluster, params: P, result: R
+) -> Outcome:
     """Verify the ``result`` of a finished run. This is the only way for an operation to reach the state ``DONE``.
 
     All discrepancies are stored in ``result["problems"]``. They make the operation partial if its type allows
@@ -87,7 +89,9 @@ def with_duplicates(outcome: Outcome, operation: Operation) -> Outcome:
     return replace(outcome, result=result, step=join_texts(" ", filter(None, (outcome.step, *sentences))))
 
 
-def _read_back(kind: OperationType[P, R], cluster: Cluster, params: P, result: R) -> list[str]:
+def _read_back[P: Parameters, R: Result](
+    kind: OperationType[P, R], cluster: Cluster, params: P, result: R
+) -> list[str]:
     started = clock.monotonic()
     poller = Poller(POLL_INTERVAL_S)
     while True:

@@ -301,7 +301,7 @@ class _Attempt:
             except ClusterError as error:
                 self._fail(str(error))
                 return False
-            except (Superseded, DatabaseError):
+            except Superseded, DatabaseError:
                 raise
             except Exception:
                 if not is_release_replaced():  # A late import would mix two releases. Let the lease expire.

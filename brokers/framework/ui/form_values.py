@@ -158,6 +158,6 @@ def _is_plain_text(value: object) -> bool:
         return False
     try:
         json.loads(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return True
     return False

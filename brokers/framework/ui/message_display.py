@@ -120,7 +120,7 @@ def _column_values(row: Message, decoded: DecodedBody, columns: Sequence[str]) -
     missing = "?" if row["truncated"] or not decoded.is_complete else "\N{EN DASH}"
     try:
         body = json.loads(decoded.text or "", parse_int=str, parse_float=str) if decoded.is_json else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         body = None
         missing = "?"
     route = {"exchange": row["exchange"], "routing_key": row["routing_key"]}

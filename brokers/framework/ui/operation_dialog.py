@@ -188,7 +188,7 @@ class OperationView(ClusterView):
         """Return the display name of the operation's target, or "" if the form does not identify one."""
         try:
             return format_target(self.kind.target(self.parameters(form)))
-        except (ValueError, ClusterError):
+        except ValueError, ClusterError:
             return ""
 
     def get(self, request: HttpRequest, **kwargs: str) -> HttpResponse:

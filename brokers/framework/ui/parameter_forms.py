@@ -14,7 +14,7 @@ from pydantic import SecretStr, TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
-from brokers.framework.operations.parameters import P, Parameters
+from brokers.framework.operations.parameters import Parameters
 from brokers.framework.ui.form_values import MAX_WHOLE_NUMBER
 
 Widget = Literal["checkbox", "hidden", "number", "password", "select", "text"]
@@ -58,7 +58,7 @@ def read_form(
     return values
 
 
-def build_parameters(model: type[P], values: Mapping[str, Any]) -> P:
+def build_parameters[P: Parameters](model: type[P], values: Mapping[str, Any]) -> P:
     """Build ``model`` from the values that a view has collected. Raises a translated ``ValueError``."""
     try:
         return model.load(values)
@@ -121,7 +121,7 @@ def _submitted_value(name: str, field: FieldInfo, form: QueryDict) -> object:
     if value_type is dict and text.strip():
         try:
             return json.loads(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return text  # Validation reports that this is not an object.
     return text.strip() or None
 

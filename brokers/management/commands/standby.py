@@ -35,7 +35,7 @@ from brokers.features.standby.operations.promotion import Promote, Switchover
 from brokers.features.standby.status import describe_excluded_queues, describe_lag, status_as_json
 from brokers.framework.operations import OPERATION_TYPES, runner, worker
 from brokers.framework.operations.base import RETRYABLE_ERRORS, OperationType, Plan, refuse_if, with_secret
-from brokers.framework.operations.parameters import P, parse_parameters
+from brokers.framework.operations.parameters import Parameters, parse_parameters
 from brokers.framework.operations.verification import Outcome, verify_outcome
 from brokers.management.common import (
     add_run_options,
@@ -272,7 +272,7 @@ class Command(BaseCommand):
         run_and_report(self, operation, options.json)
         return operation
 
-    def review_plan(
+    def review_plan[P: Parameters](
         self, kind: OperationType[P, Any], params: P, options: OperationOptions, *, asks: bool
     ) -> Plan[P] | None:
         """Print the plan, and return it unless this is a dry run. Raises if it is refused or declined."""

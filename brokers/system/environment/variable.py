@@ -7,13 +7,10 @@ import re
 from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from math import inf
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from brokers.system.secret_url import MASK, SecretUrl
-
-T = TypeVar("T")
-D = TypeVar("D")
 
 VARIABLES: Final[dict[str, Variable[Any, Any]]] = {}
 """All variables by name, in the order of their declarations."""
@@ -28,7 +25,7 @@ class ConfigError(Exception):
     """The configuration is invalid. The message gives the cause and the remedy."""
 
 
-class ValueType(NamedTuple, Generic[T]):
+class ValueType[T](NamedTuple):
     """The type of an environment variable: a parser, and a description of the valid values.
 
     ``accepted`` follows "set it to" in errors. ``parse`` raises ``ValueError`` or ``KeyError`` for invalid text.
@@ -52,7 +49,7 @@ class Section:
         return self.values.get(VARIABLES[name].name, "")
 
 
-class Variable(Generic[T, D]):
+class Variable[T, D]:
     """An attribute of a ``Section`` that reads the environment variable of the same name.
 
     ``unset`` describes a default that the reader computes. An empty value counts as unset, unless ``keeps_empty``.
@@ -89,7 +86,7 @@ class Variable(Generic[T, D]):
             return self.default
         try:
             return self.kind.parse(raw if self.kind.is_verbatim else raw.strip())
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             # The cause is dropped, because it may quote a secret.
             shown = "invalid" if self.is_secret else repr(self.display(raw))
             raise section.error(f"{self.name} is {shown}; set it to {self.kind.accepted}") from None
@@ -111,7 +108,7 @@ class Variable(Generic[T, D]):
         return ",".join(self.default) if isinstance(self.default, tuple) else str(self.default)
 
 
-def _require(value: T, is_valid: object) -> T:
+def _require[T](value: T, is_valid: object) -> T:
     if not is_valid:
         raise ValueError
     return value
@@ -142,7 +139,7 @@ def choice(*names: str) -> ValueType[str]:
     return ValueType(f"{', '.join(names[:-1])} or {names[-1]}", lambda text: spellings[text.lower()])
 
 
-def items(item: ValueType[T], separators: str = r"[,\s]") -> ValueType[tuple[T, ...]]:
+def items[T](item: ValueType[T], separators: str = r"[,\s]") -> ValueType[tuple[T, ...]]:
     """Return a value type that parses a list of ``item`` values, and drops empty ones."""
 
     def parse(text: str) -> tuple[T, ...]:

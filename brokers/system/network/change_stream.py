@@ -8,16 +8,12 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from concurrent.futures import Future
 from contextlib import aclosing, suppress
-from typing import Final, Generic, TypeVar
-
-Change = TypeVar("Change")
-Key = TypeVar("Key")
-Record = TypeVar("Record")
+from typing import Final
 
 REOPEN_DELAY_S: Final = 2.0
 
 
-def update_records(
+def update_records[Key, Record](
     records: dict[Key, Record], changed: Mapping[Key, Record], removed: Iterable[Key]
 ) -> list[Record]:
     """Apply one change to ``records``. Return the records that it removed or replaced."""
@@ -28,10 +24,10 @@ def update_records(
     return previous
 
 
-class Follower(ABC, Generic[Change]):
+class Follower[Change](ABC):
     """Applies the changes of a stream in its own thread, and reopens the stream until it is stopped."""
 
-    def __init__(self, name: str, open_stream: Callable[[], AsyncGenerator[Change, None]]) -> None:
+    def __init__(self, name: str, open_stream: Callable[[], AsyncGenerator[Change]]) -> None:
         self._name = name
         self._open_stream = open_stream
         # Unlike an asyncio task, this can be canceled from any thread, even before the event loop runs.

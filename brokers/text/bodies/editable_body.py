@@ -133,7 +133,7 @@ def _explicit_codec(charset: str, data: bytes) -> str:
 
 def _count_equal(old_lines: list[str], lines: list[str]) -> int:
     """Return the length of the common prefix."""
-    return sum(takewhile(bool, map(str.__eq__, old_lines, lines)))
+    return sum(takewhile(bool, map(str.__eq__, old_lines, lines, strict=False)))
 
 
 def _restore_line_endings(edited: str, original: str) -> str:

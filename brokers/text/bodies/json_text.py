@@ -33,7 +33,7 @@ def is_json(text: str) -> bool:
         return False
     try:
         json.loads(text, parse_int=str, parse_float=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

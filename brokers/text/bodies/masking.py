@@ -252,11 +252,7 @@ class Mask:
 
     def _mask_encoded(self, run: str) -> str:
         letters = "".join(run.split()).rstrip("=")
-        # Zero bits complete the last group, whose padding may be missing or cut off.
-        for decode, encoded in (
-            (bytes.fromhex, letters.removeprefix("0x")),
-            (base64.urlsafe_b64decode, letters + "A" * (-len(letters) % 4)),
-        ):
+        for decode, encoded in ((bytes.fromhex, letters.removeprefix("0x")), (_decode_base64, letters)):
             with suppress(ValueError):  # The run is not in this encoding.
                 data = decode(encoded)
                 text = data.decode(errors="replace")
@@ -317,8 +313,14 @@ def _list_text_spellings(run: str) -> list[str] | None:
     return spellings
 
 
+def _decode_base64(letters: str) -> bytes:
+    """Decode the standard or the URL-safe alphabet, without padding."""
+    # Zero bits complete the last group, whose padding may be missing or cut off.
+    return base64.b64decode(letters.replace("-", "+").replace("_", "/") + "A" * (-len(letters) % 4))
+
+
 def _starts_encoded_text(letters: str) -> bool:
-    data = base64.urlsafe_b64decode(letters + "A" * (-len(letters) % 4))
+    data = _decode_base64(letters)
     try:
         text = codecs.getincrementaldecoder("utf-8")().decode(data[: len(letters) * 3 // 4])
     except UnicodeDecodeError:

@@ -17,7 +17,7 @@ MAX_SEARCH_PARTS: Final = 32
 """The words of a search plus its wildcards. Each is compared with every row."""
 
 
-def matches_parts(parts: Sequence[AnyStr], text: AnyStr) -> bool:
+def matches_parts[AnyStr: (bytes, str)](parts: Sequence[AnyStr], text: AnyStr) -> bool:
     """Return whether ``text`` consists of the literal ``parts``, with any text between them."""
     if len(parts) == 1:
         return text == parts[0]

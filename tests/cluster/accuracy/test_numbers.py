@@ -133,7 +133,7 @@ def eventually(check: Callable[[], None]) -> None:
     while time.monotonic() < deadline:
         try:
             return check()
-        except (AssertionError, LookupError, HTTPError):  # A new queue has no page until the console sees it.
+        except AssertionError, LookupError, HTTPError:  # A new queue has no page until the console sees it.
             time.sleep(0.2)
     return check()
 

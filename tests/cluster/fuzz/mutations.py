@@ -38,7 +38,7 @@ TEXTS: Final = (
     "0001-01-01T00:00:00+23:00",
     "9999-12-31T23:59:59-23:00",
 )
-VALUES: Final = (
+VALUES: Final[tuple[object, ...]] = (
     None,
     True,
     False,

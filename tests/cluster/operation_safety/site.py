@@ -10,7 +10,7 @@ from datetime import timedelta
 from io import StringIO
 from pathlib import Path
 from string import Template
-from typing import Any, Final, TypeVar, get_args
+from typing import Any, Final, get_args
 
 from django.conf import settings
 from django.contrib.auth.models import Group
@@ -32,9 +32,6 @@ from tests.cluster.operation_safety.fixtures import VirtualHost
 from tests.cluster.operation_safety.inventory import Item, list_backups, list_items
 from tests.cluster.operation_safety.rules import FULL_AUTHORITY, TOKENS, Attempt
 from tests.operations import run_to_success, run_until_finished
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 CURRENT_NODE: Final = "node2"
 """The node that the fixtures and the inventory use. It is never stale."""
@@ -67,7 +64,7 @@ class Site:
     def call(self, method: str, **params: Any) -> Any:
         return self.cluster.control.call(method, params, node=CURRENT_NODE)
 
-    def map(self, function: Callable[[T], R], values: Iterable[T]) -> list[R]:
+    def map[T, R](self, function: Callable[[T], R], values: Iterable[T]) -> list[R]:
         """Call ``function`` for each value in a pool of threads, and start stopped or new nodes meanwhile."""
 
         def run(value: T) -> R:

@@ -133,7 +133,7 @@ def test_live_pages_do_not_reveal_other_queues(limited_user: User) -> None:
         for path, _ in all_urls(name):
             try:
                 page = resolve_live_page(path, limited_user)
-            except (PermissionDenied, Http404):
+            except PermissionDenied, Http404:
                 continue
             assert name == OWN_QUEUE or OTHER_QUEUE not in path
             rendered += 1

@@ -163,7 +163,7 @@ class FakeCluster(Adapter):
     def node_control(self) -> FakeNodes:
         return self._node_control
 
-    async def watch(self) -> AsyncGenerator[ClusterUpdate, None]:
+    async def watch(self) -> AsyncGenerator[ClusterUpdate]:
         changes: asyncio.Queue[ClusterUpdate] = asyncio.Queue()
         entry = (asyncio.get_running_loop(), changes)
         with self._lock:

@@ -154,7 +154,7 @@ def interfaces(
         "list_vhosts": to_builtins([VHost("/")]),
     }
 
-    async def watch_node(*arguments: object) -> AsyncGenerator[api.StatusChange, None]:
+    async def watch_node(*arguments: object) -> AsyncGenerator[api.StatusChange]:
         yield api.StatusChange.from_wire(answers["snapshot"] | {"sequence": 1, "full": True})
 
     monkeypatch.setattr(ControlClient, "call", lambda self, method, *rest, **options: answers[method])

@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 from uuid import uuid4
 
 from brokers.embedded.engine.core.amqp import methods as m
@@ -18,8 +18,6 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode
 from tests.bench import rawclient
 from tests.sim.system.mqtt.codec import FIRST_ERROR_REASON, Codec, Packet, Type, encode_packet, encode_string
 from tests.timeouts import WAIT_TIMEOUT_S
-
-MethodT = TypeVar("MethodT", bound=m.Method)
 
 NO_PROPERTIES: Final = b"\0\0"
 
@@ -131,12 +129,12 @@ class AmqpClient(Client):
                     raise RefusedError(method.reply_text)
                 return method
 
-    def expect(self, kind: type[MethodT]) -> MethodT:
+    def expect[MethodT: m.Method](self, kind: type[MethodT]) -> MethodT:
         method = self.receive()
         assert isinstance(method, kind), method
         return method
 
-    def call(self, method: m.Method, reply: type[MethodT]) -> MethodT:
+    def call[MethodT: m.Method](self, method: m.Method, reply: type[MethodT]) -> MethodT:
         self.send(method)
         return self.expect(reply)
 

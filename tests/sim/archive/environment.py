@@ -87,7 +87,7 @@ class Source:
     def content(self) -> EmbeddedContent:
         return EmbeddedContent(self._call)
 
-    def _call(self, command: api.Command[api.Result], node: str | None = None) -> api.Result:
+    def _call[Result](self, command: api.Command[Result], node: str | None = None) -> Result:
         world = self._world
         threads.sleep(world.rng.choice([0.001, 0.001, 0.02, 0.2]))
         name = node or world.rng.choice(world.names)

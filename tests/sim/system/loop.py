@@ -10,7 +10,7 @@ import asyncio
 import heapq
 from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]  # it has no stubs
 
@@ -23,9 +23,6 @@ SYNC_DURATION_S = 0.0005
 """Duration of an fsync on a healthy disk."""
 DISK_CAPACITY_BYTES = 64 << 30
 """Free disk space of a new machine."""
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 
 class Process:
@@ -70,7 +67,7 @@ class Loop:
         self._heap: list[tuple[float, int, Process | None, asyncio.TimerHandle]] = []
         self._serial = 0
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run until ``work`` is done."""
         asyncio._set_running_loop(self.as_event_loop)
         try:
@@ -110,7 +107,7 @@ class Loop:
     def time(self) -> float:
         return self.now
 
-    def call_at(
+    def call_at[*Ts](
         self,
         when: float,
         callback: Callable[[*Ts], object],
@@ -122,7 +119,7 @@ class Loop:
         self._push(when, context.get(owner), handle)
         return handle
 
-    def call_later(
+    def call_later[*Ts](
         self,
         delay: float,
         callback: Callable[[*Ts], object],
@@ -131,7 +128,7 @@ class Loop:
     ) -> asyncio.TimerHandle:
         return self.call_at(self.now + delay, callback, *args, context=context)
 
-    def call_soon(
+    def call_soon[*Ts](
         self,
         callback: Callable[[*Ts], object],
         *args: *Ts,
@@ -147,7 +144,9 @@ class Loop:
     def create_task(self, coro: Any, *, name: str | None = None, context: Context | None = None) -> Any:
         return asyncio.Task(coro, loop=self.as_event_loop, name=name, context=context)
 
-    def run_in_executor(self, executor: object, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+    def run_in_executor[T, *Ts](
+        self, executor: object, func: Callable[[*Ts], T], *args: *Ts
+    ) -> asyncio.Future[T]:
         future = self.create_future()
 
         def work() -> None:

@@ -13,13 +13,11 @@ from collections.abc import Callable, Sequence
 from itertools import count
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from compile_engine import COMPILED_MODULES
 from tests.sim.system import threads
 from tests.sim.system.loop import DISK_CAPACITY_BYTES, Loop, Process, owner
-
-Target = TypeVar("Target")
 
 EPOCH = 1_800_000_000.0
 """Unix time at the start of a run."""
@@ -70,7 +68,7 @@ def patch_attributes(target: object, changes: dict[str, Any]) -> None:
         setattr(target, name, value)
 
 
-def override_methods(target: Target, **methods: Callable[..., object]) -> Target:
+def override_methods[Target](target: Target, **methods: Callable[..., object]) -> Target:
     """Return a proxy for ``target`` with other ``methods``. Instances of compiled classes cannot be patched."""
 
     class Proxy(SimpleNamespace):

@@ -10,13 +10,11 @@ from collections import deque
 from collections.abc import Callable
 from queue import Empty
 from types import TracebackType
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]  # it has no stubs
 
 from tests.sim.system.loop import Loop
-
-Item = TypeVar("Item")
 
 _blocked_threads: list[greenlet] = []
 """Keeps references, because garbage collection would run the cleanup code of killed processes' threads."""
@@ -113,7 +111,7 @@ class Condition:
         self.notify(len(self._waiting))
 
 
-class SimpleQueue(Generic[Item]):
+class SimpleQueue[Item]:
     """Replaces ``queue.SimpleQueue``."""
 
     def __init__(self) -> None:

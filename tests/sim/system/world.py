@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from brokers.embedded.engine.config import ClusterConfig
 from tests.sim.system.deadlines import check_deadlines_after_turns
-from tests.sim.system.loop import Loop, Process, T, owner
+from tests.sim.system.loop import Loop, Process, owner
 from tests.sim.system.network import Network
 
 if TYPE_CHECKING:
@@ -155,7 +155,7 @@ class World:
         await self.run_on(name, self.nodes[name].stop())
         self.kill(name)
 
-    def run_on(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def run_on[T](self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run ``work`` in the process of a node."""
         context = copy_context()
         context.run(owner.set, self.processes[name])

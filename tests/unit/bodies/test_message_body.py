@@ -31,7 +31,9 @@ AVRO = {
     "fields": [{"name": "id", "type": "int"}, {"name": "who", "type": "string"}],
 }
 AVRO_SCHEMA = Schema("avro", json.dumps(AVRO).encode())
-NULL_ARRAY_SCHEMA = Schema("avro", b'{"type": "array", "items": "null"}')
+NULL_FIELDS = [{"name": f"field{number}", "type": "null"} for number in range(1000)]
+NULL_RECORD = {"type": "record", "name": "Nulls", "fields": NULL_FIELDS}
+NULL_ARRAY_SCHEMA = Schema("avro", json.dumps({"type": "array", "items": NULL_RECORD}).encode())
 
 
 def read_body(data: bytes, content_type: str = "", encoding: str = "", **options: Any) -> DecodedBody:
@@ -148,8 +150,8 @@ def test_hostile_body_is_truncated_or_rejected(body: Body) -> None:
 
 @pytest.mark.slow
 def test_resource_exhaustion_does_not_affect_other_bodies() -> None:
-    # An array of 2**60 nulls, each of which encodes as zero bytes.
-    bomb = Body(b"\x80\x80\x80\x80\x80\x80\x80\x80\x20\x00", schema=NULL_ARRAY_SCHEMA)
+    # An array of 2**20 large records, each of which encodes as zero bytes. fastavro itself refuses far longer ones.
+    bomb = Body(b"\x80\x80\x80\x01\x00", schema=NULL_ARRAY_SCHEMA)
     readings = decode_bodies([bomb, Body(avro_record(), schema=AVRO_SCHEMA)])
     assert readings[0].text is None
     assert "time or memory limit was exceeded" in readings[0].problem

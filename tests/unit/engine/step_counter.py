@@ -14,14 +14,12 @@ def count_instructions(action: Callable[[], object]) -> int:
 
     def trace(frame: FrameType, event: str, _: Any) -> Any:
         nonlocal count
-        frame.f_trace = trace  # Without it, Python 3.13 and later skip the first call of each function.
+        frame.f_trace = trace  # Without it, Python skips the first call of each function.
         frame.f_trace_opcodes = True
         frame.f_trace_lines = False
         count += 1
         return trace
 
-    # Python 3.12 reports instructions only if some frame has requested them before settrace().
-    sys._getframe().f_trace_opcodes = True
     previous_trace = sys.gettrace()
     sys.settrace(trace)
     try:

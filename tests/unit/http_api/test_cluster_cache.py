@@ -40,7 +40,7 @@ def test_queue_that_is_deleted_and_declared_in_one_change_stays_listed() -> None
 def test_snapshot_waits_for_the_sequence_and_a_lost_stream_is_reopened() -> None:
     streams = [[change(1, queue("a"))], [change(1, queue("a")), change(3, queue("b"))]]
 
-    async def open_stream() -> AsyncGenerator[StatusChange, None]:
+    async def open_stream() -> AsyncGenerator[StatusChange]:
         for item in streams.pop(0):
             yield item
 
@@ -55,7 +55,7 @@ def test_stream_is_opened_on_first_use_and_closed_when_idle() -> None:
     opened = threading.Event()
     closed = threading.Event()
 
-    async def open_stream() -> AsyncGenerator[StatusChange, None]:
+    async def open_stream() -> AsyncGenerator[StatusChange]:
         opened.set()
         try:
             while True:

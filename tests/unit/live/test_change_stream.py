@@ -30,7 +30,7 @@ def test_follower_reopens_a_failed_stream_until_it_is_stopped(monkeypatch: pytes
     events: SimpleQueue[str] = SimpleQueue()
     changes = ["invalid", "valid"]
 
-    async def open_stream() -> AsyncGenerator[str, None]:
+    async def open_stream() -> AsyncGenerator[str]:
         try:
             yield changes.pop(0)
             await asyncio.Event().wait()

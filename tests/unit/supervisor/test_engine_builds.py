@@ -56,7 +56,7 @@ FILES: Final = {
 
 @pytest.fixture
 def builds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> EngineBuilds:
-    require_program("gcc", "gcc python3-dev")
+    require_program("gcc", "gcc")
     monkeypatch.delenv("MQCONSOLE_BUILD")
     monkeypatch.delenv(ENGINE_VARIABLE, raising=False)
     monkeypatch.setattr(engine_builder, "MIN_FREE_MEMORY_BYTES", 1)

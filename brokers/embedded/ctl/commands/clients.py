@@ -15,13 +15,13 @@ from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.control.rows import (
     AMQP_0_9_1,
     ChannelDetails,
+    ClientDetails,
     Connection,
     ConnectionDetails,
     ConsumerDetails,
     protocol_term,
 )
 from brokers.embedded.http_api.projection import (
-    Details,
     Document,
     channel_fields,
     connection_fields,
@@ -39,7 +39,7 @@ _UNREPORTED_CONNECTION_COLUMNS: Final = (
 )
 
 
-def _read_page(cli: Invocation, command: api.Command[Listing[api.Result]]) -> Listing[api.Result]:
+def _read_page[Result](cli: Invocation, command: api.Command[Listing[Result]]) -> Listing[Result]:
     if (page := cli.call(command)).silent:
         raise protocol.timed_out(f"{', '.join(page.silent)} did not list its clients; try again")
     return page
@@ -51,7 +51,9 @@ def _read_connections(cli: Invocation, query: Query) -> list[Connection]:
     return all_rows(lambda page: _read_page(cli, api.ListConnections(page)), query)
 
 
-def _read_details(cli: Invocation, kind: type[Details], **filters: str) -> list[Details]:
+def _read_details[Details: ClientDetails](
+    cli: Invocation, kind: type[Details], **filters: str
+) -> list[Details]:
     cli.require_majority()
     return list_client_details(cli.call, kind, silence_error=protocol.timed_out, **filters)
 

@@ -84,7 +84,7 @@ def report_wait_for_peers(cli: Invocation) -> Message | None:
         ):
             return None
         app_requests.send(app_requests.local_client(cli.home), app_requests.AppRequest("locate"))
-    except (OSError, ControlError):
+    except OSError, ControlError:
         return None  # The command's own call reports the failure.
     text = f"Node {cli.requested_node} is running, but does not serve clients yet: {reason}"
     return Message(text, {"result": "ok", "message": text})

@@ -24,7 +24,7 @@ import hmac
 import json
 import secrets
 from collections.abc import Callable
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, ValidationError, convert, structs
 
@@ -63,7 +63,6 @@ May raise ``ControlError``.
 
 
 _Hex = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
-_Line = TypeVar("_Line", bound=Struct)
 
 
 class Challenge(Struct, frozen=True):
@@ -236,12 +235,12 @@ def _encode_line(line: Struct) -> bytes:
     return encode({"v": VERSION, **structs.asdict(line)})
 
 
-def _parse_line(message: dict[str, Any], kind: type[_Line]) -> _Line:
+def _parse_line[Line: Struct](message: dict[str, Any], kind: type[Line]) -> Line:
     check_version(message)
     return parse_handshake(message, kind)
 
 
-def _parse_server_line(line: bytes, kind: type[_Line]) -> _Line:
+def _parse_server_line[Line: Struct](line: bytes, kind: type[Line]) -> Line:
     message = decode(line)
     if "error" in message:
         error = ControlError.from_wire(message["error"])
@@ -250,7 +249,7 @@ def _parse_server_line(line: bytes, kind: type[_Line]) -> _Line:
     return _parse_line(message, kind)
 
 
-def parse_handshake(data: object, kind: type[_Line]) -> _Line:
+def parse_handshake[Line: Struct](data: object, kind: type[Line]) -> Line:
     """Validate a line or a hello, ignoring unknown fields. Raises ControlError ``auth``."""
     try:
         return convert(data, kind)

@@ -125,7 +125,7 @@ def _protocol_1_members(body: str) -> dict[str, object]:
             break
         try:
             members[name[1]], offset = _DECODER.raw_decode(body, name.end())
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             members[name[1]] = None
             break
     # Many other messages have a "task" and an "id".
@@ -135,7 +135,7 @@ def _protocol_1_members(body: str) -> dict[str, object]:
 def _protocol_2_arguments(body: str) -> tuple[str | None, str | None]:
     try:
         content = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None, None
     match content:
         case [list(args), dict(kwargs), *_]:

@@ -18,14 +18,7 @@ from typing import Any, Final, NamedTuple, Self
 from brokers.embedded.engine import machine_keys, resolver
 from brokers.embedded.engine.config import ClusterConfig
 from brokers.embedded.engine.control import auth
-from brokers.embedded.engine.control.api import (
-    COMMANDS,
-    READ_TIMEOUT_S,
-    Command,
-    Result,
-    StatusChange,
-    is_retryable,
-)
+from brokers.embedded.engine.control.api import COMMANDS, READ_TIMEOUT_S, Command, StatusChange, is_retryable
 from brokers.embedded.engine.control.protocol import (
     JOIN_SECRET,
     NO_QUORUM,
@@ -182,7 +175,7 @@ class ControlClient:
         """
         return cls([endpoint], secret, machine_keys.unverified_client(), invitation)
 
-    def send(
+    def send[Result](
         self,
         command: Command[Result],
         *,
@@ -236,7 +229,7 @@ class ControlClient:
                 return result
         raise refusal or no_response_error(method, failures)
 
-    def watch_node(self, node: str, params: dict[str, Any]) -> AsyncGenerator[StatusChange, None]:
+    def watch_node(self, node: str, params: dict[str, Any]) -> AsyncGenerator[StatusChange]:
         """Yield the snapshot and the changes of ``node`` until it shuts down, without failover.
 
         The generator raises ``NodeUnreachable`` if the connection fails.
@@ -391,7 +384,7 @@ async def watch(
     is_outdated: Callable[[], bool] = lambda: False,
     *,
     is_periodic: bool = False,
-) -> AsyncGenerator[StatusChange | Disconnected, None]:
+) -> AsyncGenerator[StatusChange | Disconnected]:
     """Yield a full snapshot, and then changes indefinitely.
 
     If the watched node is lost, continue with a full snapshot from the next node that responds. If none does,
@@ -465,7 +458,7 @@ async def _open_connection_at(
     return stream
 
 
-async def send_once(
+async def send_once[Result](
     endpoint: Endpoint, secret: bytes, tls: SSLContext | None, command: Command[Result]
 ) -> Result:
     """Run ``command`` on one node from an event loop. Raise its ``ControlError``, or ``NodeUnreachable``."""
@@ -485,7 +478,7 @@ async def send_once(
 
 async def _watch_node(
     endpoint: Endpoint, secret: bytes, tls: SSLContext | None, params: dict[str, Any]
-) -> AsyncGenerator[StatusChange, None]:
+) -> AsyncGenerator[StatusChange]:
     """Yield one node's changes until it shuts down. Raise ``NodeUnreachable`` if the connection fails."""
     stream = await _open_connection(endpoint, secret, tls)
     try:

@@ -209,7 +209,7 @@ def body_shape(body: bytes) -> str:
     if start in (b"{", b"["):
         try:
             return _json_shape(json.loads(body))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return "text, looks like JSON and is not"
     try:
         body.decode()

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import Annotated, Any, Final, Generic, TypeVar
+from typing import Annotated, Any, Final
 
 from msgspec import Meta
 
 from brokers.text.patterns.wildcards import search_matcher
-
-Row = TypeVar("Row")
 
 MAX_PAGE_SIZE: Final = 1000
 """Larger requests are capped at this many rows."""
@@ -42,7 +40,7 @@ ALL: Final = Query(count=MAX_PAGE_SIZE)
 
 
 @dataclass(frozen=True, slots=True)
-class Listing(Generic[Row]):
+class Listing[Row]:
     """One page of ``rows``, out of ``total`` that match the query.
 
     ``silent`` names the nodes that did not respond in time, whose rows are missing.
@@ -53,7 +51,7 @@ class Listing(Generic[Row]):
     silent: Sequence[str] = ()
 
 
-def all_rows(fetch: Callable[[Query], Listing[Row]], query: Query = ALL) -> list[Row]:
+def all_rows[Row](fetch: Callable[[Query], Listing[Row]], query: Query = ALL) -> list[Row]:
     """Return the rows of all pages of a listing."""
     rows: list[Row] = []
     while True:
@@ -63,7 +61,7 @@ def all_rows(fetch: Callable[[Query], Listing[Row]], query: Query = ALL) -> list
             return rows
 
 
-def select(
+def select[Row](
     rows: Iterable[Row], query: Query, texts: Callable[[Row], Iterable[object]] = lambda row: _values(row)
 ) -> tuple[list[Row], int]:
     """Return the requested page of rows and the total number of matches.
@@ -90,7 +88,7 @@ def _values(row: Any) -> list[object]:
     return [getattr(row, field.name) for field in fields(row)] + [_get(row, "state")]
 
 
-def _sorted(rows: list[Row], name: str, descending: bool) -> list[Row]:
+def _sorted[Row](rows: list[Row], name: str, descending: bool) -> list[Row]:
     with_value = [row for row in rows if _get(row, name) is not None]
     without_value = [row for row in rows if _get(row, name) is None]
     with_value.sort(key=lambda row: _sort_key(_get(row, name)), reverse=descending)

@@ -30,14 +30,13 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from brokers.embedded.engine import machine_keys
 from brokers.embedded.engine.control.text_codes import code_fields, with_code
 
-T = TypeVar("T")
 Params = dict[str, Any]
 
 VERSION: Final = 1
@@ -151,7 +150,7 @@ def as_bad_params(prefix: str = "") -> Iterator[None]:
         raise bad_params(f"{prefix}{error}") from error
 
 
-def validate(data: object, kind: type[T], name: str = "") -> T:
+def validate[T](data: object, kind: type[T], name: str = "") -> T:
     """Convert JSON data, which may have a ``name``, to the type ``kind``. Raises ControlError ``bad-params``.
 
     Unknown fields are ignored, so that the other side may run another release.

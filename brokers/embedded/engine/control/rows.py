@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from functools import cache
 from operator import attrgetter
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Self
 
 import msgspec
 
@@ -55,7 +55,6 @@ def consumer_activity(
 
 Row = dict[str, Any]
 """A JSON object that has no type of its own, such as an item of a definitions document."""
-Record = TypeVar("Record")
 
 NodeState = OpenLiteral["running", "down", "starting", "draining"]
 NodeStatus = Literal["running", "down", "starting", "draining", "drained", "stopping", "stopped"]
@@ -978,7 +977,7 @@ class ConsumerDetails:
 ClientDetails = ConnectionDetails | ChannelDetails | ConsumerDetails
 
 
-def extend_row(row: DataclassInstance, subclass: type[Record], **added: object) -> Record:
+def extend_row[Record](row: DataclassInstance, subclass: type[Record], **added: object) -> Record:
     """Return ``row`` as an instance of its dataclass ``subclass``, which has the ``added`` fields."""
     return subclass(*_get_values(type(row))(row), **added)
 

@@ -161,7 +161,7 @@ class ControlServer:
             await self._run_connection(task, stream, writer.transport, admission, challenge)
         except ControlError as error:
             unauthenticated_log.warning("closing the control API connection from %s: %s", stream.peer, error)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             # The client has disconnected, and its pending calls are canceled.
             pass
         except asyncio.CancelledError:

@@ -6,7 +6,7 @@ An ordinary queue has no index and no copier, so none of this is on the path of 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.client import ConfirmSink
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 RECIPIENT: Final = "x-mqtt-recipient"
 """The message header and the consumer argument that name a recipient."""
 
-LeaderFactory: TypeAlias = "Callable[[QueueInfo | None, QueueState], tuple[type[QueueLeader], list[bytes]]]"
+type LeaderFactory = Callable[[QueueInfo | None, QueueState], tuple[type[QueueLeader], list[bytes]]]
 """Returns the class of a queue's next leader, and the entries that must be applied before it may start."""
 
 

@@ -10,9 +10,8 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Literal
 
-T = TypeVar("T")
 Measure = Literal["time_in_queue", "processing_time", "confirm_latency", "message_size"]
 
 _STEPS: Final = (
@@ -50,7 +49,7 @@ WINDOW_S: Final = 60.0
 """Percentiles cover the values of at most this many seconds, and of at least half as many."""
 
 
-def count_values(values: Sequence[T]) -> Iterable[tuple[T, int]]:
+def count_values[T](values: Sequence[T]) -> Iterable[tuple[T, int]]:
     """Return each distinct value with its count. The values of one batch are usually equal."""
     if values and values.count(values[0]) == len(values):
         return ((values[0], len(values)),)
@@ -127,10 +126,7 @@ class PackedHistogram:
         return zip(self._indexes, zip(self._counts, self._totals, strict=True), strict=True)
 
 
-Generation = TypeVar("Generation", Histogram, PackedHistogram)
-
-
-class RecentHistogram(Generic[Generation]):
+class RecentHistogram[Generation: (Histogram, PackedHistogram)]:
     """The values of the last ``WINDOW_S``, in two generations. Times are monotonic seconds."""
 
     __slots__ = ("_current", "_expires_at", "_previous", "_previous_expires_at", "_rotates_at")

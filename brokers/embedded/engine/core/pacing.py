@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 TIME_SLICE_S = 0.01
 STEP_S = 0.005
@@ -20,15 +20,13 @@ Most of them get a reply later in the iteration, which costs more than their inp
 HEARTBEAT_INTERVAL_S: Final = 0.25
 """The interval of the heartbeats between nodes, and so the longest time for which a node sleeps."""
 
-Item = TypeVar("Item")
-
 
 def next_multiple(now: float, interval_s: float) -> float:
     """Return the first multiple of ``interval_s`` after ``now``."""
     return (now // interval_s + 1) * interval_s
 
 
-class FairQueue(Generic[Item]):
+class FairQueue[Item]:
     """A queue of waiting work. Virtual hosts get equal time, and the lanes of each take turns item by item.
 
     Items with the same virtual host and lane keep their order.
@@ -76,7 +74,7 @@ class FairQueue(Generic[Item]):
                 return
 
 
-class WorkList(Generic[Item]):
+class WorkList[Item]:
     """A first-in, first-out list of ``items``. Only those that do not fit in one step move to a ``FairQueue``."""
 
     def __init__(self, clock: Callable[[], float], get_vhost: Callable[[Item], str]) -> None:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Final, TypeVar
+from typing import Final
 
 MAX_RECENT_KEYS: Final = 1024
 
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
-
-class RecentDict(OrderedDict[Key, Value]):
+class RecentDict[Key, Value](OrderedDict[Key, Value]):
     """Retains the ``MAX_RECENT_KEYS`` keys that were set last."""
 
     def __setitem__(self, key: Key, value: Value) -> None:

@@ -7,7 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from brokers.embedded.engine.core.accounting import Owner, ResourceAccount
 from brokers.embedded.engine.core.amqp import methods as m
@@ -38,7 +38,6 @@ MAX_UNSENT_BUFFERS: Final = 200_000
 """Maximum unsent buffers. More accumulate only if the remote broker causes replies and does not read them."""
 _RPC_CHANNEL: Final = 2
 
-_Method = TypeVar("_Method", bound=m.Method)
 
 _log = logging.getLogger(__name__)
 
@@ -188,9 +187,9 @@ class Client:
         method = m.QueueDeclare(name, passive=True, arguments={EXACT_COUNT: True} if is_exact else {})
         return await self.request(method, m.QueueDeclareOk, _RPC_CHANNEL)
 
-    async def request(
-        self, method: m.Method, reply_type: type[_Method], channel: int = MESSAGE_CHANNEL
-    ) -> _Method:
+    async def request[Method: m.Method](
+        self, method: m.Method, reply_type: type[Method], channel: int = MESSAGE_CHANNEL
+    ) -> Method:
         """Send a synchronous method and return its reply. The channel is opened if necessary."""
         async with self._lock:
             if channel in self._replies:  # The previous caller was canceled before its reply.
@@ -202,7 +201,9 @@ class Client:
                 )
             return await self._send_and_await_reply(channel, method_frame(channel, method), reply_type)
 
-    async def _send_and_await_reply(self, channel: int, data: bytes, reply_type: type[_Method]) -> _Method:
+    async def _send_and_await_reply[Method: m.Method](
+        self, channel: int, data: bytes, reply_type: type[Method]
+    ) -> Method:
         if self.error:
             raise LinkError(self.error)
         self._replies[channel] = asyncio.Future()

@@ -15,7 +15,6 @@ from weakref import WeakKeyDictionary
 from brokers.embedded.engine.control import api, rows
 from brokers.embedded.engine.control.listing import MAX_PAGE_SIZE, Listing, Query, select
 from brokers.embedded.engine.control.protocol import ControlError, not_found
-from brokers.embedded.engine.control.rows import Record
 from brokers.embedded.engine.control.text_codes import TextCode, coded_text
 from brokers.embedded.engine.core.amqp.channel import Channel
 from brokers.embedded.engine.core.amqp.connection import Connection
@@ -361,7 +360,7 @@ class ClientsApi(ManagementApi):
     async def do_list_consumers(self, command: api.ListConsumers) -> Listing[rows.Consumer]:
         return await self._list_cluster_wide("consumers", command, await self._active_consumers())
 
-    async def _list_cluster_wide(
+    async def _list_cluster_wide[Record](
         self,
         kind: api.ClientKind,
         command: api.ClientsQuery[Listing[Record]],

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from itertools import islice, takewhile
 from math import ceil
-from typing import Any, TypeVar
+from typing import Any
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import Params, validate
@@ -40,8 +40,6 @@ from brokers.embedded.engine.node.cluster.notices import Notice, StatisticsRepor
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 from brokers.embedded.engine.node.listeners.addresses import client_address
 from brokers.embedded.engine.node.scheduler import TIMER_SLACK_S, Sweep
-
-Row = TypeVar("Row", Node, Queue)
 
 
 class TimeBudget:
@@ -460,7 +458,9 @@ class ClusterRows(Component):
             if (info := by_group.get(group)) is not None and info.type != DELAY_QUEUE
         }
 
-    def _store_changed_rows(self, table: dict[int, tuple[int, Row]], rows: dict[int, Row]) -> list[int]:
+    def _store_changed_rows[Row: (Node, Queue)](
+        self, table: dict[int, tuple[int, Row]], rows: dict[int, Row]
+    ) -> list[int]:
         """Store the ``rows`` that differ from those in ``table``, and return their keys."""
         changed = []
         for key, row in rows.items():

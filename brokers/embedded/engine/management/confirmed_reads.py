@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 from brokers.embedded.engine.core.metadata.site import is_replicated
 from brokers.embedded.engine.core.metadata.topology import QueueInfo
@@ -17,10 +17,8 @@ ITEMS_PER_TURN: Final = 250
 CONFIRM_TIMEOUT_S: Final = 2.0
 """The timeout for confirming leadership. On a busy node, some leaders are nearly always waiting for that."""
 
-Item = TypeVar("Item")
 
-
-async def iter_yielding(items: Iterable[Item]) -> AsyncIterator[Item]:
+async def iter_yielding[Item](items: Iterable[Item]) -> AsyncIterator[Item]:
     """Yield ``items``, and let the event loop run in between, because there may be a million."""
     for count, item in enumerate(items, 1):
         yield item

@@ -76,7 +76,7 @@ def has_topology(state: MetadataState, item: Item) -> bool:
             arguments = arguments_from_json(item.arguments)
             subscription = Binding(vhost.name, item.source, kind, name, item.routing_key, arguments)
             return vhost.has_binding(subscription.key)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return False
     return any(
         Item("bindings", _binding(binding)) == item

@@ -57,7 +57,7 @@ class ClusterTraffic:
         pacer = Pacer()
         for rows in answers.values():
             for row in rows:
-                sums[row[:2]] = tuple(map(add, sums.get(row[:2], _NO_TRAFFIC), row[2:]))
+                sums[row[:2]] = tuple(map(add, sums.get(row[:2], _NO_TRAFFIC), row[2:], strict=True))
                 await pacer.pace()
         return cls(sums, silent)
 

@@ -201,7 +201,7 @@ class EvidenceSampler:
                 continue
             try:
                 messages = self._replica.read(entry)
-            except (EntryLost, UnreadableRecord):
+            except EntryLost, UnreadableRecord:
                 continue  # The history has a gap, or the read has started the repair.
             read_bytes[entry] = len(messages.payload)
             annotations = read_annotations(name, *messages.message(position - base)[1:])

@@ -145,7 +145,7 @@ class RedriveApi(ReadingApi):
             )
         try:
             result = batch.task.result()
-        except (ControlError, UnreadableRecord):
+        except ControlError, UnreadableRecord:
             if self._batches.get(info.group) is batch:
                 del self._batches[info.group]
             raise

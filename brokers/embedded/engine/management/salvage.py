@@ -151,7 +151,7 @@ class SalvageApi(ManagementApi):
     def _load_snapshot(self, group: int) -> QueueState | None:
         try:
             snapshot = self._replication.log.snapshot(group)
-        except (LookupError, UnreadableRecord):
+        except LookupError, UnreadableRecord:
             return None
         state = QueueState.load(snapshot.state)
         state.applied = snapshot.index
@@ -160,7 +160,7 @@ class SalvageApi(ManagementApi):
     def _read(self, group: int, index: int) -> Entry | None:
         try:
             entry = self._replication.log.read(group, index, index, 0)[0]
-        except (LookupError, UnreadableRecord):
+        except LookupError, UnreadableRecord:
             return None
         return None if salvage.is_tombstone(entry) else entry
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control import definition_rows as rows
@@ -53,8 +53,6 @@ from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.management.exchange_traffic import ClusterTraffic
 from brokers.embedded.engine.node.cluster.rpc import check_exists, queue_of
 from brokers.embedded.engine.node.pacing import Pacer
-
-_Entity = TypeVar("_Entity", Binding, Policy, RoutingStep)
 
 
 class TopologyApi(ManagementApi):
@@ -288,7 +286,7 @@ def _default_bindings(vhost: VHost, source: str | None, target: Destination | No
             yield binding
 
 
-def _in_json_form(entity: _Entity) -> _Entity:
+def _in_json_form[Entity: (Binding, Policy, RoutingStep)](entity: Entity) -> Entity:
     """Return ``entity`` with its AMQP table in the form that the control API can send."""
     return type(entity)(**fields_to_json(entity))
 

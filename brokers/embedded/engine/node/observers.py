@@ -5,14 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import wraps
-from typing import ParamSpec
 
 _log = logging.getLogger(__name__)
 
-Arguments = ParamSpec("Arguments")
 
-
-def observer(function: Callable[Arguments, None]) -> Callable[Arguments, None]:
+def observer[**Arguments](function: Callable[Arguments, None]) -> Callable[Arguments, None]:
     """Log the exceptions of ``function`` instead of raising them. The caller must not depend on its effects."""
     failures = 0
 

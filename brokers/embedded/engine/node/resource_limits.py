@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from brokers.embedded.engine.core.amqp.constants import MAX_MESSAGE_BYTES, RABBITMQ_MAX_MESSAGE_BYTES
 from brokers.system.environment import env
@@ -29,8 +29,6 @@ message is freed.
 """
 CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 CGROUP_MEMBERSHIP: Final = Path("/proc/self/cgroup")
-
-Number = TypeVar("Number", int, float)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +59,7 @@ class ResourceLimits:
         return min(MAX_MESSAGE_BYTES, max(RABBITMQ_MAX_MESSAGE_BYTES, self.memory_bytes // 8))
 
 
-def _or_default(value: Number | None, default: Number) -> Number:
+def _or_default[Number: (int, float)](value: Number | None, default: Number) -> Number:
     return default if value is None else value
 
 

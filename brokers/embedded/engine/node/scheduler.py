@@ -18,7 +18,7 @@ from contextvars import copy_context
 from enum import Enum, auto
 from functools import partial
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from brokers.embedded.engine.core.pacing import HEARTBEAT_INTERVAL_S, STEP_S, TimeSlice, next_multiple
 from brokers.embedded.engine.node.clocks import RunningTime
@@ -33,8 +33,6 @@ LONG_TURN_S: Final = 0.1
 LONG_TURN_LOG_INTERVAL_S: Final = 10.0
 
 _log = logging.getLogger(__name__)
-
-Item = TypeVar("Item")
 
 
 class Phase(Enum):
@@ -403,7 +401,7 @@ class Sweep:
         return batch
 
 
-class RecurringCheck(Generic[Item]):
+class RecurringCheck[Item]:
     """Calls ``check`` for each of many items, ``interval_s`` after the item was added or last checked.
 
     ``check`` returns its cost, at least 1. A tick visits only items that are due, earliest first, until it has

@@ -8,13 +8,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from brokers.embedded.engine.config import ConfigError
 from brokers.embedded.engine.plugins import PROTOCOL_PLUGINS
 from brokers.embedded.engine.rabbitmq_conf.syntax import Entry, read_text
 
-Term: TypeAlias = "str | list[Term] | tuple[Term, ...]"
+type Term = str | list[Term] | tuple[Term, ...]
 """Atoms, numbers, strings and binaries are all strings. A map is a list of pairs."""
 
 MAX_DEPTH: Final = 50

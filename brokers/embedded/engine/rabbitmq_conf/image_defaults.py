@@ -80,7 +80,7 @@ def _is_upgraded_single_machine(home: Path) -> bool:
         return False
     try:
         return len({node.host for node in ClusterConfig.load(home).nodes}) == 1
-    except (ConfigError, PermissionError):
+    except ConfigError, PermissionError:
         return False  # The start reports an unreadable file.
 
 
@@ -88,10 +88,10 @@ def is_new_data(home: Path, min_format: int = 0) -> bool:
     """Return whether ``home`` has no cluster, or one founded after release 0.9 in at least ``min_format``."""
     cluster_file = ClusterConfig.path(home)
     try:
-        cluster_file.stat()  # Since Python 3.14, ``exists`` reports an inaccessible file as missing.
+        cluster_file.stat()  # ``exists`` would report an inaccessible file as missing.
         marker = cluster_file.with_name(FOUNDING_FORMAT_FILE)
         return marker.exists() and int(marker.read_text() or 0) >= min_format
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return True
     except PermissionError:
         # The entry point reads the settings as root, which cannot enter the data without CAP_DAC_OVERRIDE.

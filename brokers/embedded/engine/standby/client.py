@@ -67,14 +67,14 @@ class SiteClient:
         while self._idle:
             self._idle.pop()[1].abort()
 
-    async def send(self, command: api.Command[api.Result]) -> api.Result:
+    async def send[Result](self, command: api.Command[Result]) -> Result:
         """Run ``command`` on the other site. Raise its ControlError, or ``unavailable`` if it does not answer."""
         if self._idle and api.is_retryable(command.method):
             with suppress(_ConnectionLost):
                 return await self._send(command, *self._idle.pop())
         return await self._send(command, *await self._connect())
 
-    async def _send(self, command: api.Command[api.Result], address: str, stream: LineStream) -> api.Result:
+    async def _send[Result](self, command: api.Command[Result], address: str, stream: LineStream) -> Result:
         # A large response on a slow network takes long, so the limit is on silence, not on the whole call.
         stream.read_timeout_s = command.timeout_s
         try:

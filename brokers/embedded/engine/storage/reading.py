@@ -60,7 +60,7 @@ def _locate_entries(
                 handle = catalog.open_segments.get(catalog.segments[span.segment])
             try:
                 offset, length = handle.index.locate(group, index)
-            except (KeyError, struct.error):  # The index is corrupt too. No record is at offset 0.
+            except KeyError, struct.error:  # The index is corrupt too. No record is at offset 0.
                 offset = length = 0
             item = (handle, offset, length)
         total += length

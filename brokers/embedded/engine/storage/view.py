@@ -107,7 +107,7 @@ class LogView:
             for start, length in zip(starts, lengths, strict=False)
         ]
         expected = zip(map(crc32, payloads), repeat(self.group), indexes, strict=False)
-        is_intact = bytes(map(eq, map(_IDENTITY.unpack_from, repeat(data), starts), expected))
+        is_intact = bytes(map(eq, map(_IDENTITY.unpack_from, repeat(data), starts), expected, strict=False))
         return payloads[: is_intact.index(0)] if 0 in is_intact else payloads
 
 
@@ -120,7 +120,7 @@ def _count_fitting(lengths: list[int], max_bytes: int) -> int:
 def _read_records(descriptor: int, offsets: list[int], lengths: list[int]) -> tuple[memoryview, list[int]]:
     """Return data with the leading records that are readable, and the start of each one in it."""
     low = min(offsets)
-    size = max(map(add, offsets, lengths)) + HEADER_BYTES - low
+    size = max(map(add, offsets, lengths, strict=True)) + HEADER_BYTES - low
     if size <= sum(lengths) + MAX_SKIPPED_BYTES * len(lengths) and (data := _read(descriptor, size, low)):
         return memoryview(data), [offset - low for offset in offsets]
     records = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Set
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 
 from brokers.embedded.engine import PRODUCT_NAME, RABBITMQ_VERSION
 from brokers.embedded.engine.control.definition_rows import ExchangeRow
@@ -40,8 +40,6 @@ from brokers.embedded.http_api.prometheus.objects import (
     EXCHANGE_FAMILIES,
 )
 from brokers.embedded.http_api.prometheus.queues import AGGREGATED_METRICS, QUEUE_FAMILIES
-
-T = TypeVar("T")
 
 OBJECT_FAMILIES: Final = (
     *QUEUE_FAMILIES,
@@ -162,7 +160,7 @@ class Exporter(ABC):
     def _exchanges(self) -> Labeled[ExchangeRow]: ...
 
 
-def _select(
+def _select[T](
     by_family: Mapping[str, tuple[ExportedMetric[T], ...]], families: Set[str]
 ) -> list[ExportedMetric[T]]:
     """Return the metrics of ``families``. A metric that is in several of them is returned once."""

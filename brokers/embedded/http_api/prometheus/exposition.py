@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from math import inf
 from operator import attrgetter
-from typing import ClassVar, Final, Generic, Literal, TypeVar
+from typing import ClassVar, Final, Literal
 
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import Metric
@@ -16,9 +16,6 @@ from prometheus_client.utils import floatToGoString
 from brokers.embedded.engine.control.rows import BucketCounts
 from brokers.embedded.engine.control.statistics import PrometheusMetric
 
-T = TypeVar("T")
-T_contra = TypeVar("T_contra", contravariant=True)
-
 RABBITMQ_PREFIX: Final = "rabbitmq_"
 DETAILED_PREFIX: Final = "rabbitmq_detailed_"
 CONSOLE_PREFIX: Final = "mqconsole_"
@@ -26,12 +23,12 @@ CONSOLE_PREFIX: Final = "mqconsole_"
 GAUGE: Final = "gauge"
 COUNTER: Final = "counter"
 Labels = Mapping[str, str]
-Labeled = Sequence[tuple[T, Labels]]
+type Labeled[T] = Sequence[tuple[T, Labels]]
 """Objects, each with the labels that identify it."""
 
 
 @dataclass(frozen=True, eq=False)
-class ExportedMetric(Generic[T_contra]):
+class ExportedMetric[T_contra]:
     """Defines a Prometheus metric: its name, its help text and how to read it from an object."""
 
     name: str
@@ -49,7 +46,7 @@ class ExportedMetric(Generic[T_contra]):
 
 
 @dataclass(frozen=True, eq=False)
-class ExportedHistogram(Generic[T_contra]):
+class ExportedHistogram[T_contra]:
     """Defines a Prometheus histogram. ``bounds`` are the upper bounds of all buckets but the last."""
 
     type: ClassVar = "histogram"
@@ -78,7 +75,7 @@ def export_statistic(field_name: str, declared: PrometheusMetric) -> ExportedMet
     )
 
 
-def aggregate(
+def aggregate[T](
     metric: ExportedMetric[T], combine: Callable[[list[float]], float], *, empty: float | None = None
 ) -> ExportedMetric[Collection[T]]:
     """Return a metric that combines the known values of a group of objects. An empty group has ``empty``."""
@@ -96,7 +93,7 @@ class Exposition:
     def __init__(self) -> None:
         self._families: dict[str, Metric] = {}
 
-    def add(self, prefix: str, metrics: Collection[ExportedMetric[T]], objects: Labeled[T]) -> None:
+    def add[T](self, prefix: str, metrics: Collection[ExportedMetric[T]], objects: Labeled[T]) -> None:
         """Add the value of each metric for each object, if it is known."""
         for obj, labels in objects:
             for metric in metrics:
@@ -109,7 +106,7 @@ class Exposition:
                         metric.type,
                     )
 
-    def add_histograms(
+    def add_histograms[T](
         self, prefix: str, histograms: Collection[ExportedHistogram[T]], objects: Labeled[T]
     ) -> None:
         """Add each histogram of each object, if it has values."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Set
 from dataclasses import replace
 from functools import cached_property
-from typing import Final, TypeVar
+from typing import Final
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.definition_rows import ExchangeRow
@@ -44,8 +44,6 @@ from brokers.embedded.http_api.prometheus.raft import (
     RAFT_METRICS,
 )
 from brokers.embedded.http_api.prometheus.site import ROLE_METRICS, SITE_METRICS
-
-Client = TypeVar("Client", Connection, Channel)
 
 CLUSTER_PREFIX: Final = "rabbitmq_cluster_"
 PEER_STATE_UP: Final = 3
@@ -189,7 +187,9 @@ class NodeExporter(Exporter):
             if not self._vhosts or row[0] in self._vhosts
         ]
 
-    def _read_clients(self, listing: Callable[[Query], api.Command[Listing[Client]]]) -> Iterable[Client]:
+    def _read_clients[Client: (Connection, Channel)](
+        self, listing: Callable[[Query], api.Command[Listing[Client]]]
+    ) -> Iterable[Client]:
         rows = all_rows(lambda query: self._gateway.call(listing(query)), replace(ALL, node=self._node.name))
         # A client can appear on two pages if others connect in between, and Prometheus rejects duplicates.
         return {

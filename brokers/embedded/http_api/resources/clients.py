@@ -11,7 +11,12 @@ from typing import Final
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError
-from brokers.embedded.engine.control.rows import ChannelDetails, ConnectionDetails, ConsumerDetails
+from brokers.embedded.engine.control.rows import (
+    ChannelDetails,
+    ClientDetails,
+    ConnectionDetails,
+    ConsumerDetails,
+)
 from brokers.embedded.http_api.client_documents import (
     channel_document,
     connection_document,
@@ -21,7 +26,7 @@ from brokers.embedded.http_api.client_documents import (
 from brokers.embedded.http_api.errors import not_authorized, not_found
 from brokers.embedded.http_api.listing import item_response, list_response
 from brokers.embedded.http_api.messages import NO_CONTENT, Request, Response
-from brokers.embedded.http_api.projection import Details, address_of, connection_name
+from brokers.embedded.http_api.projection import address_of, connection_name
 from brokers.embedded.http_api.routing import Routes, Tag
 
 routes = Routes()
@@ -120,7 +125,9 @@ def list_consumers(request: Request, vhost: str | None = None) -> Response:
     return list_response(request, map(consumer_document, _visible(request, ConsumerDetails, vhost)))
 
 
-def _visible(request: Request, kind: type[Details], vhost: str | None) -> list[Details]:
+def _visible[Details: ClientDetails](
+    request: Request, kind: type[Details], vhost: str | None
+) -> list[Details]:
     user = "" if request.user.has_tag("monitoring") else request.user.name
     return fetch_clients(request.cluster, kind, vhost=vhost or "", user=user)
 

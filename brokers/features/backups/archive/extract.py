@@ -10,7 +10,6 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from itertools import islice
-from typing import TypeVar
 
 from brokers.backup_storage.archive.queue_index import ArchivedLog
 from brokers.backup_storage.archive.recovery import ArchiveReader, RecoveryPoint
@@ -25,8 +24,6 @@ from brokers.features.backups.writer import finish
 from brokers.framework.generators import map_yields
 from brokers.models import Backup, BackupQueue
 from brokers.text.translatable import gettext
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +45,7 @@ def extract(
     archived_logs: Sequence[ArchivedLog],
     backup: Backup,
     keys: Keys,
-) -> Generator[ExtractProgress, None, None]:
+) -> Generator[ExtractProgress]:
     """Write the backup, resuming from the progress recorded in its database rows.
 
     Raises BackupError if any archive data is corrupt; the backup then stays incomplete.
@@ -103,7 +100,7 @@ def extract(
     _finish_backup(archive, point, backup, store, keys)
 
 
-def _with_progress(
+def _with_progress[T](
     work: Generator[int, None, T], done: int, note: Callable[[int], str]
 ) -> Generator[ExtractProgress, None, T]:
     """Run ``work``, convert each yielded value to a progress report, and return its result."""

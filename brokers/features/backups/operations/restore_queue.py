@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 
 from pydantic import Field
 
@@ -61,8 +61,6 @@ from brokers.text.translatable import gettext_lazy
 COUNT_TIMEOUT_S: Final = 3.0
 """The time for which a plan replays the archive to count the messages."""
 NO_RENAMING: Final = Renaming.parse([], "")
-
-T = TypeVar("T")
 
 
 class RestoreQueueParameters(QueueParameters):
@@ -294,7 +292,7 @@ class _ArchivedQueue:
         )
 
 
-def _run_with_deadline(work: Generator[int, None, T], deadline: float) -> T | None:
+def _run_with_deadline[T](work: Generator[int, None, T], deadline: float) -> T | None:
     """Return the result of ``work``, or None if it has not finished by the monotonic time ``deadline``."""
     while clock.monotonic() < deadline:
         try:

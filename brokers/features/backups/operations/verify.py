@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from itertools import accumulate
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 
 from django.conf import settings
 from django.utils import timezone
@@ -54,10 +54,8 @@ from brokers.text.translatable import format_plural, gettext, gettext_lazy
 
 PROGRESS_INTERVAL_S: Final = 0.5
 
-T = TypeVar("T")
 
-
-def throttle(seconds: float, items: Iterable[T]) -> Iterator[T]:
+def throttle[T](seconds: float, items: Iterable[T]) -> Iterator[T]:
     """Consume all ``items``, yielding at most one every ``seconds``."""
     last = clock.monotonic()
     for item in items:
@@ -243,9 +241,7 @@ def _verify_definitions(content: Content, definitions: Definitions, name: str) -
         )
 
 
-def _verify_queue(
-    content: Content, archive: BackupReader, target: RestoreTarget
-) -> Generator[int, None, None]:
+def _verify_queue(content: Content, archive: BackupReader, target: RestoreTarget) -> Generator[int]:
     """Restore one queue and read it back, yielding the counts of messages written or read.
 
     Raises ``BackupError`` for any difference.

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
-from typing import Any, ClassVar, Final, Literal, TypeVar
+from typing import Any, ClassVar, Final, Literal
 
 from pydantic import Field, field_serializer, field_validator
 
@@ -120,9 +120,6 @@ class RetryAllTasksParameters(_RetryParameters):
     )
 
 
-Retrying = TypeVar("Retrying", bound=_RetryParameters)
-
-
 class TaskReplay(ReplayCursor):
     """The replay with which 1.0.0 retries one task."""
 
@@ -164,7 +161,7 @@ class RetryTasksResult(DestinationResult):
     """The result of each redrive, without ``originals``."""
 
 
-class _Retry(MessageTransfer[Retrying, RetryTasksResult, RetryTasksCursor]):
+class _Retry[Retrying: _RetryParameters](MessageTransfer[Retrying, RetryTasksResult, RetryTasksCursor]):
     """Runs the planned redrives one after the other."""
 
     access = WRITES_QUEUES
@@ -239,7 +236,7 @@ class _Retry(MessageTransfer[Retrying, RetryTasksResult, RetryTasksCursor]):
         return text + describe_messages_not_found(removal) + describe_skipped_messages(removal)
 
 
-def _create_redrive_job(
+def _create_redrive_job[Retrying: _RetryParameters](
     job: Job[Retrying, RetryTasksCursor], redrives: Sequence[RedriveParameters]
 ) -> Job[RedriveParameters, RedriveCursor]:
     params = redrives[len(job.cursor.finished)]

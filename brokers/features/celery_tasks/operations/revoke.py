@@ -352,6 +352,6 @@ def _await_replies(client: AmqpClient, workers: Collection[str], batch_count: in
 def _read_confirmations(body: bytes) -> list[str]:
     try:
         replies = msgspec.json.decode(body, type=dict[str, dict[str, msgspec.Raw]])
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return []  # Such as a pickle. The verification reports its worker.
     return [worker for worker, reply in replies.items() if "ok" in reply]

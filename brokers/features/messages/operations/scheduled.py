@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import ClassVar, Final, NamedTuple, TypeVar
+from typing import ClassVar, Final, NamedTuple
 
 from brokers import models
 from brokers.adapters.interfaces.browser import (
@@ -54,8 +54,6 @@ from brokers.text.translatable import gettext as _
 MAX_BATCH_MESSAGES: Final = 2000
 MAX_INSPECTED_MESSAGES: Final = 2000
 """The plan of a larger selection reports the limits of its due times, and does not count its Celery tasks."""
-
-Selecting = TypeVar("Selecting", bound=QueuedMessageParameters)
 
 
 class DueRange(NamedTuple):
@@ -106,7 +104,7 @@ class ScheduleChangeCursor(Cursor):
     revoked: OmitIfNone[int] = None
 
 
-class ScheduleChange(
+class ScheduleChange[Selecting: QueuedMessageParameters](
     MessageOperation[Selecting, ScheduleChangeResult],
     BackgroundOperation[Selecting, ScheduleChangeResult, ScheduleChangeCursor],
 ):

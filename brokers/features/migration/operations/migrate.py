@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 
 from pydantic import Field
 
@@ -110,15 +110,12 @@ class MigrateParameters(RollBackParameters):
     vhost: Name = Field(description="Virtual host. Those that links connect with it migrate too.")
 
 
-AnyMigration = TypeVar("AnyMigration", bound=RollBackParameters)
-
-
 def _read_views(cluster: Cluster, vhosts: Sequence[str]) -> list[VHostView]:
     queues = cluster.snapshot().queues
     return [VHostView(cluster, vhost, queues) for vhost in vhosts]
 
 
-class Migration(
+class Migration[AnyMigration: RollBackParameters](
     MigrationOperation[AnyMigration, MigrationResult, MigrationCursor],
     MessageTransfer[AnyMigration, MigrationResult, MigrationCursor],
 ):

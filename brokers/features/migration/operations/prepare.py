@@ -26,8 +26,8 @@ from brokers.framework.operations.base import (
     Step,
     refuse_if,
 )
-from brokers.framework.operations.parameters import Internal, Names, P, Parameters
-from brokers.framework.operations.results import C, R
+from brokers.framework.operations.parameters import Internal, Names, Parameters
+from brokers.framework.operations.results import Cursor, Result
 from brokers.framework.operations.side_effects import policy_risks
 from brokers.framework.permissions.authorization import Access, Resource
 from brokers.text import plurals
@@ -38,7 +38,7 @@ BATCH_SIZE: Final = 100
 """The definitions that one step imports."""
 
 
-class MigrationOperation(BackgroundOperation[P, R, C]):
+class MigrationOperation[P: Parameters, R: Result, C: Cursor](BackgroundOperation[P, R, C]):
     """An operation on a RabbitMQ cluster that also administers the embedded cluster."""
 
     access = ADMINISTERS_CLUSTER

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 from brokers import models
 from brokers.adapters.compat.definitions import has_max_bytes
@@ -45,7 +45,6 @@ from brokers.features.moves.cursor import (
 )
 from brokers.features.moves.delays import delay_risks, find_feeders, warn_of_waits
 from brokers.features.moves.execution import (
-    AnyMoveCursor,
     MoveRun,
     count_moved_messages,
     describe_incomplete_copies,
@@ -112,11 +111,10 @@ from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop, join_texts
 
-AnyMove = TypeVar("AnyMove", bound=MoveParameters)
-AnyMoveResult = TypeVar("AnyMoveResult", bound=MoveResult)
 
-
-class Move(MessageTransfer[AnyMove, AnyMoveResult, AnyMoveCursor]):
+class Move[AnyMove: MoveParameters, AnyMoveResult: MoveResult, AnyMoveCursor: MoveCursor](
+    MessageTransfer[AnyMove, AnyMoveResult, AnyMoveCursor]
+):
     """Base class of the operations that move a queue or a virtual host."""
 
     unit = ""
@@ -206,7 +204,7 @@ def _measure_sizes(
     return inspected | read_sizes(cluster, [queue for queue in queues if queue.name not in inspected])
 
 
-def _with_inspection(
+def _with_inspection[AnyMove: MoveParameters](
     plan: Plan[AnyMove], row: models.Cluster, link: ShovelBridge, queues: Sequence[Queue]
 ) -> Plan[AnyMove]:
     """Inspect the messages of ``queues``, and add the findings and the limits of the inspection to ``plan``."""

@@ -7,7 +7,7 @@ from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from typing import ClassVar, Final, NamedTuple, TypeVar
+from typing import ClassVar, Final, NamedTuple
 
 from pydantic import Field
 
@@ -571,10 +571,7 @@ def _replica_counts(snapshot: ClusterUpdate) -> Counter[str]:
     return Counter(replica.node for queue in snapshot.queues for replica in queue.replicas)
 
 
-Waiting = TypeVar("Waiting", bound=WaitingCursor)
-
-
-def _move_replicas(
+def _move_replicas[Waiting: WaitingCursor](
     cluster: Cluster, moves: Collection[ReplicaMove], step: Step[Waiting]
 ) -> Iterator[Step[Waiting]]:
     """Add the new replicas, wait until all are voters, then remove the old ones. Yields ``step`` with notes."""

@@ -7,12 +7,12 @@ from typing import ClassVar
 from brokers.adapters.control.standby import OtherSite, SiteStatus
 from brokers.domain.types import Capability
 from brokers.framework.operations.base import ADMINISTERS_CLUSTER, OperationType, PreconditionFailed
-from brokers.framework.operations.parameters import P
-from brokers.framework.operations.results import R
+from brokers.framework.operations.parameters import Parameters
+from brokers.framework.operations.results import Result
 from brokers.text.translatable import gettext as _
 
 
-class SiteOperation(OperationType[P, R]):
+class SiteOperation[P: Parameters, R: Result](OperationType[P, R]):
     """An operation on a pair of sites. It controls which site has the messages and credentials, and serves them."""
 
     access = ADMINISTERS_CLUSTER

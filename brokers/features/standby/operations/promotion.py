@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 
 from pydantic import Field
 
@@ -28,7 +28,7 @@ from brokers.framework.operations.base import (
     Step,
 )
 from brokers.framework.operations.parameters import Internal, Parameters
-from brokers.framework.operations.results import C, Cursor, OmitIfNone, R, Result
+from brokers.framework.operations.results import Cursor, OmitIfNone, Result
 from brokers.system import clock
 from brokers.text.formatting import duration
 from brokers.text.translatable import format_plural, gettext_lazy, gettext_noop, join_texts
@@ -62,10 +62,7 @@ class PromoteParameters(EpochParameters):
     needs_lease: Internal[bool] = Field(default=False, description="The plan has excluded two active sites.")
 
 
-E = TypeVar("E", bound=EpochParameters)
-
-
-class RoleChange(SiteOperation[E, R], BackgroundOperation[E, R, C]):
+class RoleChange[E: EpochParameters, R: Result, C: Cursor](SiteOperation[E, R], BackgroundOperation[E, R, C]):
     """An operation that the brokers complete on their own. Naming the epoch makes it safe to repeat."""
 
     unit = ""

@@ -169,7 +169,7 @@ def parse_headers(text: str, json_types: tuple[type, ...] = (str, int, float, bo
             parsed = json.loads(value, parse_float=exact_float)
         except InexactNumber:
             raise
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             parsed = value.strip()
         headers[name.strip()] = parsed if isinstance(parsed, json_types) else value.strip()
     return headers

@@ -10,7 +10,7 @@ from typing import Final
 
 BASELINE_FILE: Final = Path(__file__).with_name("baseline.csv")
 PYTHON: Final = f"{sys.implementation.name}-{sys.version_info.major}.{sys.version_info.minor}"
-"""Counts differ between minor versions. For example, Python 3.12 makes no call for a comprehension."""
+"""Counts differ between minor versions."""
 MAX_CHANGE: Final = 0.05
 """A larger decrease fails too, because an outdated baseline would hide the next increase."""
 MIN_LISTED_SHARE: Final = 0.0005

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -37,8 +36,8 @@ class CallCounter:
         profilers: dict[object, Profile] = defaultdict(Profile)
 
         def on_switch(event: str, threads: tuple[object, object]) -> None:
-            if sys.version_info >= (3, 12):  # It allows one profiler at a time. Some callers are then lost.
-                profilers[threads[0]].disable()
+            # Python allows one profiler at a time. A function that is suspended here loses its later library calls.
+            profilers[threads[0]].disable()
             profilers[threads[1]].enable()
 
         settrace(on_switch)

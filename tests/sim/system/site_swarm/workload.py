@@ -17,7 +17,7 @@ from tests.sim.system.sites.site import SiteWorld
 from tests.sim.system.swarm.checker import Message
 from tests.sim.system.swarm.protocols import MqttClient, StompClient
 from tests.sim.system.swarm.topology import Exchange, Queue, Topology
-from tests.sim.system.swarm.workload import PORTS, AnyClient, Workload
+from tests.sim.system.swarm.workload import PORTS, Workload
 
 
 def get_port(site: SiteWorld, protocol: type[Client]) -> int:
@@ -52,13 +52,15 @@ class SiteWorkload(Workload):
         """Keep the clients away from a new cluster until it has been paired."""
         return int(site.config.cluster_id != self._first_cluster)
 
-    async def _connect(self, protocol: type[AnyClient], index: int | None = None) -> AnyClient:
+    async def _connect[AnyClient: Client](
+        self, protocol: type[AnyClient], index: int | None = None
+    ) -> AnyClient:
         first, second = self._rng.sample(self._sites, 2)
         with suppress(ConnectionClosed):
             return await self.connect_to(first, protocol, index)
         return await self.connect_to(second, protocol, index)
 
-    async def connect_to(
+    async def connect_to[AnyClient: Client](
         self, site: SiteWorld, protocol: type[AnyClient], index: int | None = None
     ) -> AnyClient:
         number = (self._rng.randrange(3) if index is None else index) % len(site.names)

@@ -106,7 +106,7 @@ class SiteWorld(World):
 
     # -- the control API ------------------------------------------------------------------------------
 
-    async def try_send(self, command: api.Command[api.Result], name: str = "") -> api.Result:
+    async def try_send[Result](self, command: api.Command[Result], name: str = "") -> Result:
         """Run ``command`` once on node ``name``, or on any node. Raises ControlError."""
         return command.parse_result(await self.try_call(command.method, command.to_params(), name))
 
@@ -125,7 +125,7 @@ class SiteWorld(World):
             await asyncio.wait([call], timeout=0.2)
         return call.result()
 
-    async def send(self, command: api.Command[api.Result]) -> api.Result:
+    async def send[Result](self, command: api.Command[Result]) -> Result:
         """Run ``command`` until it succeeds."""
         deadline = self.deadline()
         while True:

@@ -133,7 +133,7 @@ class Workload:
                         continue
                     try:
                         session = await self.connect(site)
-                    except (ConnectionClosed, TimeoutError):
+                    except ConnectionClosed, TimeoutError:
                         continue
                     # Its messages then remain unconfirmed or unacked in the ledger.
                     with suppress(ConnectionClosed, TimeoutError):

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from brokers.embedded.engine.control.protocol import NOT_FOUND, ControlError
 from brokers.embedded.engine.core.amqp import methods as m
@@ -19,8 +19,6 @@ from tests.sim.system.swarm.checker import Checker, Delivery, Message
 from tests.sim.system.swarm.protocols import MqttClient, StompClient
 from tests.sim.system.swarm.topology import MQTT_SESSION, Exchange, Queue, Topology
 from tests.sim.system.world import Violation, World
-
-AnyClient = TypeVar("AnyClient", bound=Client)
 
 PORTS: dict[type[Client], int] = {MqttClient: 1900, StompClient: 2000}
 """The ports of the first node."""
@@ -120,7 +118,9 @@ class Workload:
                 self._world.note(f"a client has lost its connection: {error}")
                 await asyncio.sleep(0.3)
 
-    async def _connect(self, protocol: type[AnyClient], index: int | None = None) -> AnyClient:
+    async def _connect[AnyClient: Client](
+        self, protocol: type[AnyClient], index: int | None = None
+    ) -> AnyClient:
         nodes = self._world.config.nodes
         index = self._rng.randrange(len(nodes)) if index is None else index % len(nodes)
         return await protocol.connect(PORTS[protocol] + index if protocol in PORTS else nodes[index].amqp)

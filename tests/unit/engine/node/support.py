@@ -6,17 +6,14 @@ import inspect
 from collections.abc import Callable
 from dataclasses import fields
 from types import SimpleNamespace
-from typing import TypeVar
 from unittest.mock import Mock
 
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
 
 LAYERS = {"cluster": ClusterComponents, "messaging": MessagingComponents}
 
-Component = TypeVar("Component")
 
-
-def assemble(component: Callable[..., Component], **collaborators: object) -> Component:
+def assemble[Component](component: Callable[..., Component], **collaborators: object) -> Component:
     """Construct ``component`` from ``collaborators``, which also supply the parts of its layers.
 
     An omitted one has no attributes, so using it fails. The default scheduler never runs the registered work.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import sys
+import weakref
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise, product
@@ -880,6 +881,18 @@ def test_long_listings_are_encoded_in_slices(result: object) -> None:
         assert turns
 
     virtual_time.run(encode_result())
+
+
+@pytest.mark.usefixtures("no_automatic_collections")
+def test_an_encoded_listing_is_freed_without_a_collection() -> None:
+    class Row(dict[str, int]):
+        """Supports weak references, unlike ``dict``."""
+
+    rows = [Row() for _ in ROWS]
+    first_row = weakref.ref(rows[0])
+    virtual_time.run(encode_cooperatively({}, "result", rows))
+    del rows
+    assert first_row() is None
 
 
 def test_a_filtered_request_starts_measuring_the_other_connections(

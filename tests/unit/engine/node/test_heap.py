@@ -24,13 +24,11 @@ class Connection:
 
 
 @pytest.fixture
-def reclaimer() -> Iterator[heap.HeapReclaimer]:
+def reclaimer(no_automatic_collections: None) -> Iterator[heap.HeapReclaimer]:
     gc.collect()
-    gc.disable()
     gc.freeze()
     yield heap.HeapReclaimer()
     gc.unfreeze()
-    gc.enable()
 
 
 @pytest.fixture(autouse=True)

@@ -112,7 +112,7 @@ def test_consumer_argument_is_rejected_or_decodable_by_the_leader(name: str, val
     try:
         check_consumer_arguments("q", arguments)
         parse_offset(arguments.get("x-stream-offset", 0))
-    except (AmqpError, ValueError):
+    except AmqpError, ValueError:
         return
     world.elect(1)
     world.settle()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import TypeVar
 
 import pytest
 from hypothesis import given
@@ -17,10 +16,7 @@ patterns = st.lists(words, max_size=6).map(".".join)
 keys = st.lists(st.sampled_from(["a", "b", "c", ""]), max_size=7).map(".".join)
 
 
-T = TypeVar("T", str, int)
-
-
-def matched(trie: TopicTrie[T], key: str) -> list[T]:
+def matched[T: (str, int)](trie: TopicTrie[T], key: str) -> list[T]:
     return list(trie.match([key], WorkBudget()))
 
 

@@ -8,6 +8,7 @@ import os
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -198,7 +199,7 @@ def make_unreadable(monkeypatch: pytest.MonkeyPatch, path: Path, block: int) -> 
         access(fd, offset, sum(map(len, buffers)), is_write=True)
         return pwritev(fd, buffers, offset)
 
-    def failing_mmap(fd: int, length: int, **options: int) -> mmap.mmap:
+    def failing_mmap(fd: int, length: int, **options: Any) -> mmap.mmap:
         access(fd, 0, status.st_size)  # A real process would get SIGBUS.
         return map_file(fd, length, **options)
 

@@ -13,7 +13,6 @@ from brokers.embedded.engine.control.api.base import (
     EntityCommand,
     Event,
     Integer,
-    Result,
     Table,
     VhostCommand,
     declare,
@@ -116,12 +115,12 @@ class DeleteUser(Command[None]):
     name: str
 
 
-class PermissionsQuery(Command[Result]):
+class PermissionsQuery[Result](Command[Result]):
     user: str | None = None
     vhost: str | None = None
 
 
-class PermissionsChange(EntityCommand[Result]):
+class PermissionsChange[Result](EntityCommand[Result]):
     @classmethod
     def from_params(cls, params: Params) -> Self:
         # The entity's defaults would silently revoke the access whose pattern was omitted.

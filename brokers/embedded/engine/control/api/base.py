@@ -9,11 +9,9 @@ from typing import (
     Any,
     ClassVar,
     Final,
-    Generic,
     Literal,
     NamedTuple,
     Self,
-    TypeVar,
     cast,
     get_args,
 )
@@ -33,9 +31,6 @@ from brokers.embedded.engine.control.protocol import (
 )
 from brokers.embedded.engine.control.rows import ChangeAction, ChangedResource, Queue
 from brokers.embedded.engine.core.formats import get_required_format
-
-Result = TypeVar("Result", covariant=True)
-_CommandType = TypeVar("_CommandType", bound="type[Command[Any]]")
 
 Natural = Annotated[int, Meta(ge=0, lt=2**53)]
 Positive = Annotated[int, Meta(ge=1, lt=2**53)]
@@ -104,7 +99,7 @@ class Runner(Struct, frozen=True):
     started: Annotated[int, Meta(ge=1, le=2**63 - 1)]
 
 
-class Command(Struct, Generic[Result], kw_only=True, omit_defaults=True):
+class Command[Result](Struct, kw_only=True, omit_defaults=True):
     """A request, whose fields are its parameters. ``declare`` sets the class variables."""
 
     SINCE_FORMAT: ClassVar[int] = FIRST_FORMAT
@@ -195,11 +190,11 @@ def _check_unicode(name: str, value: object, errors: str = "surrogateescape") ->
             raise bad_params(f"{name!r} must be a valid Unicode string, not {value!r:.200}") from None
 
 
-class VhostCommand(Command[Result], kw_only=True):
+class VhostCommand[Result](Command[Result], kw_only=True):
     vhost: str = "/"
 
 
-class QueueCommand(VhostCommand[Result], kw_only=True):
+class QueueCommand[Result](VhostCommand[Result], kw_only=True):
     """With a ``cursor`` from ``queue_cursor``, fail with ``not-found`` if its positions now mean other messages."""
 
     name: str
@@ -207,7 +202,7 @@ class QueueCommand(VhostCommand[Result], kw_only=True):
     cursor: str = ""
 
 
-class EntityCommand(Command[Result]):
+class EntityCommand[Result](Command[Result]):
     """A command with an entity of the core as its first field, whose fields are sent as top-level parameters."""
 
     entity_type: ClassVar[Any]
@@ -233,7 +228,7 @@ COMMANDS: Final[dict[str, type[Command[Any]]]] = {}
 """The declared commands, by method name."""
 
 
-def declare(
+def declare[CommandType: type[Command[Any]]](
     method: str,
     effect: Effect,
     runs_on: Location = "any node",
@@ -243,7 +238,7 @@ def declare(
     needs_topology_lease: bool = False,
     works_in_minority: bool = False,
     allows_console_vhost: bool = False,
-) -> Callable[[_CommandType], _CommandType]:
+) -> Callable[[CommandType], CommandType]:
     """Declare the decorated class as the command ``method``, which a node's ``do_<method>`` handles.
 
     Args:
@@ -261,7 +256,7 @@ def declare(
             messages nor change definitions. See ``node.cluster.internal_vhost``.
     """
 
-    def register(command: _CommandType) -> _CommandType:
+    def register(command: CommandType) -> CommandType:
         (command.result_type,) = get_args(cast(Any, command).__orig_bases__[0])
         command.method = method
         command.effect = effect

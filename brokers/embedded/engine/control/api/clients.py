@@ -13,7 +13,6 @@ from brokers.embedded.engine.control.api.base import (
     Command,
     Event,
     Integer,
-    Result,
     VhostCommand,
     declare,
 )
@@ -35,7 +34,7 @@ ActiveConsumer = tuple[int, int, int]
 """The Raft group of a queue, and the node and the handle of its single active consumer."""
 
 
-class ClientsQuery(Command[Result]):
+class ClientsQuery[Result](Command[Result]):
     """A listing whose parameters are the fields of a ``Query``."""
 
     query: Query = Query()
@@ -91,7 +90,7 @@ class LocalClientBatch:
     last: int | None
 
 
-class ClientDetailsQuery(Command[Result]):
+class ClientDetailsQuery[Result](Command[Result]):
     kind: ClientKind
     vhost: str = ""
     user: str = ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, ClassVar, Final, Self, TypeVar, cast
+from typing import Annotated, ClassVar, Final, Self, cast
 
 from msgspec import Struct
 
@@ -13,7 +13,6 @@ from brokers.embedded.engine.control.api.base import (
     Command,
     Positive,
     QueueCommand,
-    Result,
     as_malformed_result,
     declare,
     decode_queues,
@@ -163,15 +162,14 @@ class StatusChange:
             return _decode_with_queues(data, cls)
 
 
-_WithQueues = TypeVar("_WithQueues", bound=Snapshot | StatusChange)
-
-
 def _encode_with_queues(status: Snapshot | StatusChange) -> Params:
     # Converting thousands of queues at once would stall the node, so ``encode_cooperatively`` does it in slices.
     return {**to_builtins(replace(status, queues=())), "queues": list(status.queues)}
 
 
-def _decode_with_queues(data: object, kind: type[_WithQueues]) -> _WithQueues:
+def _decode_with_queues[WithQueues: Snapshot | StatusChange](
+    data: object, kind: type[WithQueues]
+) -> WithQueues:
     values = validate(data, Params)
     queues = decode_queues(values.get("queues", ()))
     # msgspec passes on an object that already has the declared type.
@@ -214,7 +212,7 @@ class NodeDetailsHere(Command[NodeDetails]):
     """Return the node's part of ``node_details``."""
 
 
-class NodeCommand(Command[Result]):
+class NodeCommand[Result](Command[Result]):
     node: str
 
 

@@ -9,7 +9,6 @@ from brokers.embedded.engine.control.api.base import (
     Command,
     Created,
     Event,
-    Result,
     VhostCommand,
     declare,
 )
@@ -19,12 +18,12 @@ from brokers.embedded.engine.core.metadata.parameters import Parameter
 _PARAMETER_NAME: Final = ("component", "name")
 
 
-class ParameterCommand(VhostCommand[Result], kw_only=True):
+class ParameterCommand[Result](VhostCommand[Result], kw_only=True):
     component: str
     name: str
 
 
-class ParameterValueCommand(ParameterCommand[Result], kw_only=True):
+class ParameterValueCommand[Result](ParameterCommand[Result], kw_only=True):
     value: Any
 
 

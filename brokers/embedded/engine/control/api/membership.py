@@ -11,7 +11,6 @@ from brokers.embedded.engine.config import JoinResponse, NodeConfig
 from brokers.embedded.engine.control.api.base import (
     Command,
     Integer,
-    Result,
     Table,
     declare,
 )
@@ -154,7 +153,7 @@ class ListReports(Command[dict[str, Any]]):
     known: Sequence[str]
 
 
-class RotationStep(Command[Result]):
+class RotationStep[Result](Command[Result]):
     """A step of the rotation ``id``, which must include all ``nodes``. See ``management.rotation``."""
 
     credential: Credential

@@ -16,7 +16,6 @@ from brokers.embedded.engine.control.api.base import (
     Natural,
     Positive,
     QueueCommand,
-    Result,
     Runner,
     Table,
     VhostCommand,
@@ -101,7 +100,7 @@ class GetMessages(VhostCommand[Fetched]):
     max_bytes: Natural | None = None
 
 
-class Selection(QueueCommand[Result], kw_only=True):
+class Selection[Result](QueueCommand[Result], kw_only=True):
     """Selects the messages at positions [``first``, ``until``) that match each of the other given criteria.
 
     ``groups`` are IDs of dead-letter causes, and ``search`` is a search expression. ``selection`` replaces all
@@ -504,7 +503,7 @@ class CountReturned(QueueCommand[Returned]):
     since: Natural = 0
 
 
-class ReplayRequest(QueueCommand[Result], kw_only=True):
+class ReplayRequest[Result](QueueCommand[Result], kw_only=True):
     """The filter of a replay (see ``HistoryFilter``), and its target: ``to_queue`` or ``to_exchange``."""
 
     match_key: str = ""

@@ -13,7 +13,6 @@ from brokers.embedded.engine.control.api.base import (
     Natural,
     Positive,
     QueueCommand,
-    Result,
     Table,
     declare,
 )
@@ -34,7 +33,7 @@ class GetDamageReport(Command[DamageReport]):
     """List the node's replicas that need a record without an intact copy."""
 
 
-class GroupCommand(Command[Result]):
+class GroupCommand[Result](Command[Result]):
     """A command for the called node's replica of a Raft group."""
 
     group: Natural

@@ -12,7 +12,6 @@ from brokers.embedded.engine.control.api.base import (
     EntityCommand,
     Event,
     QueueCommand,
-    Result,
     Table,
     VhostCommand,
     declare,
@@ -187,7 +186,7 @@ class DeleteExchange(VhostCommand[None]):
     if_unused: bool = False
 
 
-class BindingsQuery(Command[Result]):
+class BindingsQuery[Result](Command[Result]):
     vhost: str | None = None
     source: str | None = None
     kind: ResourceKind | None = None

@@ -12,7 +12,7 @@ from enum import Enum
 from functools import partial
 from itertools import chain, islice
 from operator import attrgetter, itemgetter
-from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec
+from typing import TYPE_CHECKING, Concatenate, Final
 
 from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.assembly import PUBLISH, PublishAssembler
@@ -51,10 +51,7 @@ _CLOSE: Final = b"\x00\x14\x00\x28"
 _CLOSE_OK: Final = b"\x00\x14\x00\x29"
 
 
-Params = ParamSpec("Params")
-
-
-def isolate_errors(
+def isolate_errors[**Params](
     callback: Callable[Concatenate[Channel, Params], None],
 ) -> Callable[Concatenate[Channel, Params], None]:
     """Decorate a broker callback so that an exception in it closes only this connection."""

@@ -53,7 +53,10 @@ def _encode_edited(value: object, old: bytes) -> bytes:
         return tag + encode_edited_table(value, old[1:])
     if tag == b"A" and isinstance(value, list):
         old_items = [old[start:end] for start, end in raw_values(old, 1)]
-        items = [*map(_encode_edited, value, old_items), *map(_encode_value, value[len(old_items) :])]
+        items = [
+            *map(_encode_edited, value, old_items, strict=False),
+            *map(_encode_value, value[len(old_items) :]),
+        ]
         return tag + _with_length(b"".join(items))
     if type(value) is int and old[0] in _INTEGER_FORMATS:
         with suppress(struct.error):  # a value that does not fit gets the default type

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from inspect import get_annotations
-from typing import Annotated, Any, ClassVar, TypeVar, dataclass_transform, get_args, get_origin
+from typing import Annotated, Any, ClassVar, dataclass_transform, get_args, get_origin
 
 from brokers.embedded.engine.core.amqp.errors import AmqpError, command_invalid, syntax_error
 from brokers.embedded.engine.core.amqp.table import Table, check_value_count, decode_table, encode_table
@@ -43,12 +43,13 @@ class Method:
     _wire: ClassVar[list[tuple[str, str, bool]]]
 
 
-M = TypeVar("M", bound=Method)
 _BY_ID: dict[int, type[Method]] = {}
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def method(class_id: int, method_id: int, *, content: bool = False) -> Callable[[type[M]], type[M]]:
+def method[M: Method](
+    class_id: int, method_id: int, *, content: bool = False
+) -> Callable[[type[M]], type[M]]:
     """Turn a class into a frozen, slotted dataclass, and register it under its class and method IDs."""
 
     def register(cls: type[M]) -> type[M]:

@@ -7,7 +7,7 @@ The parsers raise ``ValueError`` with a text that contains no secret.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from typing import Annotated, Any, Final, Literal, TypedDict, TypeVar
+from typing import Annotated, Any, Final, Literal, TypedDict
 
 import msgspec
 from msgspec import Meta, Struct
@@ -29,7 +29,6 @@ _Count = Annotated[int, Meta(ge=0, lt=2**53)]
 _Prefetch = Annotated[int, Meta(ge=0, lt=2**16)]
 _Seconds = Annotated[float, Meta(ge=0, lt=2**31)]
 _Octet = Annotated[int, Meta(ge=0, le=255)]
-_Parsed = TypeVar("_Parsed")
 
 _LEGACY_KEYS: Final = {
     "prefetch-count": "src-prefetch-count",
@@ -228,7 +227,7 @@ def parse_upstream_set(value: object) -> list[tuple[str, dict[str, Any]]]:
     return members
 
 
-def _convert(value: object, type_: type[_Parsed]) -> _Parsed:
+def _convert[Parsed](value: object, type_: type[Parsed]) -> Parsed:
     try:
         return msgspec.convert(value, type_)
     except msgspec.ValidationError as error:

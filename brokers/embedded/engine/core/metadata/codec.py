@@ -13,14 +13,12 @@ from collections.abc import Mapping, Sequence
 from functools import cache, reduce
 from operator import or_
 from types import UnionType
-from typing import Any, Final, TypeVar, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
 from brokers.embedded.engine.core.formats import get_fields
 from brokers.embedded.engine.core.messages import table_values
-
-_Value = TypeVar("_Value")
 
 _PLAIN_TYPES: Final = frozenset({str, int, bool, type(None)})
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False)
@@ -96,7 +94,7 @@ def parse(data: bytes) -> Any:
         raise ValueError(f"malformed table value: {error!r}") from error
 
 
-def decode(data: bytes, cls: type[_Value]) -> _Value:
+def decode[Value](data: bytes, cls: type[Value]) -> Value:
     """Deserialize and validate a value. Raise ``ValueError`` if it is malformed or has an unknown field."""
     content = parse(data)
     value = msgspec.convert(content, cls)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import ceil
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 DEFAULT_REPLICAS = 3
 MAX_LEADER_SURPLUS: Final = 8
@@ -19,9 +19,6 @@ PREFERENCE_MARGIN: Final = 0.3
 """A node is as good as the busiest one if their traffic differs by less than this share of the queue's traffic."""
 MAX_BUSY_SHARE: Final = 1.25
 """The multiple of an even share of the busy queues that may follow their traffic to one node."""
-
-NodeKey = TypeVar("NodeKey", bound=int | str)
-"""A node ID or node name."""
 
 
 class FaultDomain(NamedTuple):
@@ -55,7 +52,7 @@ def tolerated_failures(voters: Collection[str]) -> int:
     return 0
 
 
-def count_colocated(
+def count_colocated[NodeKey: int | str](
     node: NodeKey, others: Iterable[NodeKey], domains: Mapping[NodeKey, FaultDomain]
 ) -> tuple[int, int]:
     """Return how many of ``others`` share the zone of ``node``, and how many share its machine."""
@@ -68,7 +65,7 @@ def count_colocated(
     )
 
 
-def improve_spread(
+def improve_spread[NodeKey: int | str](
     replicas: Sequence[NodeKey], size: int, nodes: Iterable[NodeKey], domains: Mapping[NodeKey, FaultDomain]
 ) -> tuple[NodeKey, ...]:
     """Return the replica list after one step toward ``size`` well-spread replicas.

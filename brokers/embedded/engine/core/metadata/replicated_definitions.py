@@ -173,7 +173,7 @@ class DefinitionChanges:
             command = codec.decode(line, commands.AnyDefinitionCommand)
             if not _is_local(command):  # Only a hostile primary sends such a definition.
                 self._additions[type(command)][describe_change(command)] = command
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             self.unknown.add(json.loads(line)["op"])
 
     def remove(self, line: bytes) -> None:

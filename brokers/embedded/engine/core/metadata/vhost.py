@@ -6,7 +6,7 @@ These methods only keep the data consistent. Authorization is in ``handlers`` an
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from brokers.embedded.engine.core.metadata.budget import CascadeBudget
 from brokers.embedded.engine.core.metadata.mqtt import MqttState
@@ -255,10 +255,9 @@ class VHost:
         return [removed for name in self._find_unused(sources) for removed in self.remove_exchange(name)]
 
 
-Name = TypeVar("Name", str, Destination)
-
-
-def _discard(index: dict[Name, dict[BindingKey, Binding]], name: Name, key: BindingKey) -> None:
+def _discard[Name: (str, Destination)](
+    index: dict[Name, dict[BindingKey, Binding]], name: Name, key: BindingKey
+) -> None:
     entries = index[name]
     del entries[key]
     if not entries:

@@ -70,7 +70,7 @@ _V3_RETURN_CODES: Final = {
     Reason.NOT_AUTHORIZED: 5,
 }
 
-Steps = Generator[Callable[[Callable[[Any], None]], object], Any, None]
+Steps = Generator[Callable[[Callable[[Any], None]], object], Any]
 """Work during which the client's input waits. It yields calls that take a callback, and receives their results.
 
 A result that is an ``AmqpError`` is raised at the ``yield``.

@@ -172,7 +172,7 @@ class UnreadyBytes:
                 try:
                     entry, base, count = self._state.locate(first)
                     messages = self._read(entry)
-                except (LookupError, UnreadableRecord):
+                except LookupError, UnreadableRecord:
                     return  # The read has reported the damage. A statistic must not stop the queue.
                 self.record(first, messages.body_sizes(first - base, min(end - base, count)))
                 budget -= READ_OVERHEAD_BYTES + (0 if entry == cached_entry else len(messages.payload))

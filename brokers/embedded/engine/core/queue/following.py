@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import Final, Generic, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
@@ -25,8 +25,6 @@ MAX_LOG_FRACTION: Final = 0.25
 """Fraction of the available space (the log's size plus the free space) that the log may use for retention."""
 MAX_HOPS: Final = 2
 """Maximum number of successive queues, each deleted before it was read, through which a message is tracked."""
-
-Mark = TypeVar("Mark")
 
 
 class ReadPosition(Struct, frozen=True, array_like=True):
@@ -84,7 +82,7 @@ def split_entries(heads: Iterable[LogHead], data: bytes) -> Iterator[tuple[LogHe
         offset += head.size
 
 
-class Cuts(Generic[Mark]):
+class Cuts[Mark]:
     """Finds *cuts*: polls whose entries were copied for all queues. A *mark* is the reader's state at a poll.
 
     The queues need not reach their ends in the same round, or a steady flow of new queues would prevent every cut.

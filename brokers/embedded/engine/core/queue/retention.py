@@ -10,14 +10,13 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
-Point = TypeVar("Point")
 HistoryLimit = Literal["none", "size", "age", "disk", "memory", "backlog", "unknown"]
 """The limit that determines the start of a history. With ``backlog``, an unsettled message extends it."""
 
 
-def downsample(points: list[Point], max_points: int) -> None:
+def downsample[Point](points: list[Point], max_points: int) -> None:
     """Reduce samples that exceed ``max_points``: drop every second one of the older half, but keep the first."""
     if len(points) > max_points:
         half = max_points // 2

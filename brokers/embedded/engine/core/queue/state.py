@@ -11,7 +11,7 @@ import json
 from array import array
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -831,8 +831,6 @@ Applied = (
 )
 """The result of applying an entry."""
 
-Value = TypeVar("Value")
-
 
 def _interleave(*columns: Iterable[int]) -> array[int]:
     """Interleave integer sequences of equal length into one row-major array."""
@@ -843,7 +841,7 @@ def _interleave(*columns: Iterable[int]) -> array[int]:
     return rows
 
 
-def _remove_range(table: dict[int, Value], first: int, end: int) -> int:
+def _remove_range[Value](table: dict[int, Value], first: int, end: int) -> int:
     """Remove positions [first, end) from ``table`` and return the number removed."""
     if end - first <= len(table):
         positions = [position for position in range(first, end) if position in table]

@@ -289,7 +289,7 @@ def _may_be_published_since(read: Callable[[int], EntryMessages], entry: int, st
     """Return whether the entry was published at or after ``stamp``, or its time is lost."""
     try:
         return read(entry).stamp >= stamp
-    except (entries.EntryLost, UnreadableRecord):
+    except entries.EntryLost, UnreadableRecord:
         return True
 
 

@@ -11,12 +11,10 @@ most (words in the key) * (reachable nodes) for any patterns, and is charged to 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.routing.budget import WorkBudget
-
-T = TypeVar("T", bound=Hashable)
 
 MAX_HASH_WILDCARDS: Final = 2
 
@@ -58,7 +56,7 @@ _NO_TARGETS: dict[Any, int] = {}
 """
 
 
-class _Node(Generic[T]):
+class _Node[T: Hashable]:
     """A trie node: its children, and the targets of the patterns that end here."""
 
     __slots__ = ("any_word", "any_words", "is_hash", "targets", "words")
@@ -109,7 +107,7 @@ class _Node(Generic[T]):
         return not (self.targets or self.words or self.any_word or self.any_words)
 
 
-class TopicTrie(Generic[T]):
+class TopicTrie[T: Hashable]:
     """A trie of patterns and their targets. Duplicate (pattern, target) pairs are reference counted."""
 
     def __init__(self) -> None:
@@ -203,7 +201,7 @@ class TopicTrie(Generic[T]):
         return count
 
 
-def _activate(node: _Node[T], active: list[_Node[T]], entered_hashes: set[int]) -> None:
+def _activate[T: Hashable](node: _Node[T], active: list[_Node[T]], entered_hashes: set[int]) -> None:
     """Add ``node`` to ``active``, along with its ``#`` descendants, which can match zero words.
 
     Only ``#`` nodes can be reached twice for one word, from themselves and from their parent.

@@ -10,7 +10,7 @@ from functools import cache
 from itertools import accumulate, chain, groupby, islice
 from operator import itemgetter
 from time import thread_time
-from typing import ClassVar, Final, Generic, Protocol, Self, TypeVar
+from typing import ClassVar, Final, Protocol, Self
 
 from brokers.embedded.engine.control.candidate_filter import CandidateFilter
 from brokers.embedded.engine.control.dead_letter_causes import cause_of
@@ -29,7 +29,7 @@ from brokers.embedded.engine.core.queue.entries import (
 from brokers.embedded.engine.core.queue.journal import Journal, decode_journal, journal_link
 from brokers.embedded.engine.management.reading import masked_signs, signs
 from brokers.embedded.engine.management.reading.signs import Signs
-from brokers.embedded.engine.management.reading.sinks import AnySink, StoredMessage
+from brokers.embedded.engine.management.reading.sinks import Sink, StoredMessage
 from brokers.embedded.engine.storage.view import LogView
 
 JOB_CPU_S = 0.05
@@ -71,7 +71,7 @@ class Prefilter:
 
 
 @dataclass
-class ScanJob(Generic[AnySink]):
+class ScanJob[AnySink: Sink]:
     """Passes to ``sink`` the messages that ``mask``, which starts at ``first``, and their content select."""
 
     prefilter: ClassVar[Prefilter] = Prefilter()
@@ -279,11 +279,8 @@ class JournalSink(Protocol):
         """Add ``journals``, which are in log order, and precede all that were added before."""
 
 
-AnyJournalSink = TypeVar("AnyJournalSink", bound=JournalSink)
-
-
 @dataclass
-class JournalJob(Generic[AnyJournalSink]):
+class JournalJob[AnyJournalSink: JournalSink]:
     """Reads journal entries backward, because each one links only to its predecessor."""
 
     ranges: list[tuple[int, int]]

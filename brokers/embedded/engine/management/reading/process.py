@@ -18,13 +18,11 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from threading import Thread
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import brokers
 from brokers.embedded.engine.control.protocol import unavailable
 from brokers.embedded.engine.storage.view import LogView
-
-Result = TypeVar("Result")
 
 STARVATION_TIMEOUT_S = 1.0
 """If a job takes this long, no CPU is idle. An operator needs results then too, so the priority is raised."""
@@ -59,7 +57,7 @@ class Reader:
     def has_normal_priority(self) -> bool:
         return time.monotonic() < self._normal_priority_until
 
-    async def run(self, job: Callable[[LogView], Result], view: LogView, *, is_small: bool) -> Result:
+    async def run[Result](self, job: Callable[[LogView], Result], view: LogView, *, is_small: bool) -> Result:
         """Return ``job(view)``. Raise ControlError ``unavailable`` if two readers fail to run it.
 
         A job that ``is_small`` runs in a thread of the node, because starting a process would cost more.
@@ -73,7 +71,7 @@ class Reader:
         self._idle_timer = loop.call_later(IDLE_TIMEOUT_S, loop.run_in_executor, self._thread, self._stop)
         return await loop.run_in_executor(self._thread, self._run_with_retry, job, view)
 
-    def _run_with_retry(self, job: Callable[[LogView], Result], view: LogView) -> Result:
+    def _run_with_retry[Result](self, job: Callable[[LogView], Result], view: LogView) -> Result:
         for _attempt in range(2):
             try:
                 return self._exchange(job, view)
@@ -82,13 +80,15 @@ class Reader:
                 failure = repr(error)
                 is_starved = isinstance(error, TimeoutError) and not self.has_normal_priority
                 _log.log(
-                    logging.INFO if is_starved else logging.WARNING, "replacing the reader process: %r", error
+                    logging.INFO if is_starved else logging.WARNING,
+                    "replacing the reader process: %s",
+                    failure,
                 )
                 self._stop()
                 self._normal_priority_until = time.monotonic() + NORMAL_PRIORITY_S
         raise unavailable(f"the process that reads messages failed twice ({failure}); see the node's log")
 
-    def _exchange(self, job: Callable[[LogView], Result], view: LogView) -> Result:
+    def _exchange[Result](self, job: Callable[[LogView], Result], view: LogView) -> Result:
         process, connection = self._child or self._start()
         if not self.has_normal_priority and connection.gettimeout() != STARVATION_TIMEOUT_S:
             _lower_priority(process.pid)

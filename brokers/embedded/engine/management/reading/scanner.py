@@ -43,13 +43,13 @@ from brokers.embedded.engine.management.reading.id_keys import list_selection_ke
 from brokers.embedded.engine.management.reading.id_lookup import IdLookup
 from brokers.embedded.engine.management.reading.jobs import (
     SELECTED,
-    AnyJournalSink,
     EntryPart,
     JournalJob,
+    JournalSink,
     ScanJob,
 )
 from brokers.embedded.engine.management.reading.process import Reader
-from brokers.embedded.engine.management.reading.sinks import AnySink, MessageBatch, Sink
+from brokers.embedded.engine.management.reading.sinks import MessageBatch, Sink
 from brokers.embedded.engine.management.reading.snapshot import (
     MAX_SNAPSHOT_RUNS,
     NewerCriteria,
@@ -104,7 +104,9 @@ class Source:
                     return view
         return view
 
-    async def read_journals(self, sink: AnyJournalSink, deadline: float = float("inf")) -> AnyJournalSink:
+    async def read_journals[AnyJournalSink: JournalSink](
+        self, sink: AnyJournalSink, deadline: float = float("inf")
+    ) -> AnyJournalSink:
         """Return ``sink`` with all events so far. It is incomplete after ``deadline`` (``perf_counter``)."""
         replica = self.replica
         ranges = [journals[:2] for journals in replica.state.journals.find_ranges(sink.first, sink.end)]
@@ -226,7 +228,7 @@ class Scanner:
             snapshot=snapshot.encode() if snapshot else "",
         )
 
-    async def fill(self, sink: AnySink, max_delay_s: float | None = None) -> AnySink:
+    async def fill[AnySink: Sink](self, sink: AnySink, max_delay_s: float | None = None) -> AnySink:
         """Return ``sink`` with the next matches. If there are any, return after ``max_delay_s`` at the latest."""
         started_at = perf_counter()
         while not (self.is_done or sink.is_full):
@@ -238,7 +240,7 @@ class Scanner:
         self._skip_absent()  # The caller can then tell whether any message follows.
         return sink
 
-    async def _step(self, sink: AnySink) -> AnySink:
+    async def _step[AnySink: Sink](self, sink: AnySink) -> AnySink:
         await self._apply_time_range()
         await self._pacer.pace()
         window = self._window
@@ -290,7 +292,7 @@ class Scanner:
             middle = (max(low, self._replica.state.kept) + high) // 2
             try:
                 is_earlier = self._replica.read(self._replica.state.locate(middle).entry).stamp < stamp
-            except (EntryLost, UnreadableRecord):
+            except EntryLost, UnreadableRecord:
                 break  # The scan reports this entry.
             low, high = (middle, high) if is_earlier else (low, middle)
             await self._pacer.pace()
@@ -481,7 +483,7 @@ class Scanner:
 
     # -- locations ------------------------------------------------------------------------------------
 
-    def _locate(self, job: ScanJob[AnySink]) -> LogView:
+    def _locate[AnySink: Sink](self, job: ScanJob[AnySink]) -> LogView:
         """Store the log indexes of the candidates in ``job``, and return the view for it."""
         state = self._replica.state
         first = job.first
@@ -493,7 +495,7 @@ class Scanner:
         indexes = range(state.index.find(first).entry, state.index.find(end - 1).entry + 1)
         return self._source.create_view([indexes[::-1] if self._newest_first else indexes])
 
-    def _list_parts(self, job: ScanJob[AnySink]) -> Iterator[EntryPart]:
+    def _list_parts[AnySink: Sink](self, job: ScanJob[AnySink]) -> Iterator[EntryPart]:
         """Yield the entry of each candidate. In an entry of relocated messages, positions are not consecutive."""
         find = job.mask.rfind if self._newest_first else job.mask.find
         first, end = 0, len(job.mask)
@@ -511,7 +513,7 @@ class Scanner:
                 first = high - job.first
             yield index, base, low, high
 
-    def _read_next_entry(self, job: ScanJob[AnySink]) -> LogView | None:
+    def _read_next_entry[AnySink: Sink](self, job: ScanJob[AnySink]) -> LogView | None:
         """Read an entry at which the reader stopped through the log, which starts the repair of a damaged one."""
         index, _, low, high = part = next(self._list_parts(job))
         job.parts = [part]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 from hashlib import blake2b
-from typing import ClassVar, Final, NamedTuple, TypeVar
+from typing import ClassVar, Final, NamedTuple
 
 from brokers.embedded.engine.control.dead_letter_causes import (
     Cause,
@@ -63,9 +63,6 @@ class Sink:
     def add(self, message: StoredMessage) -> None:
         self.count += 1
         self.is_full = self.count >= self.limit
-
-
-AnySink = TypeVar("AnySink", bound=Sink)
 
 
 @dataclass

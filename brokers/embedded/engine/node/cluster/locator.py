@@ -234,7 +234,7 @@ class PeerLocator(Api):
         self._peers.set_members(other for other in config.nodes if other.id != self._local.me.id)
         try:
             await asyncio.to_thread(ClusterConfig.move_nodes, config.home, moves)
-        except (ConfigError, OSError):
+        except ConfigError, OSError:
             _log.exception(
                 "cannot update cluster.json; after a restart this node must find %s again", node.name
             )

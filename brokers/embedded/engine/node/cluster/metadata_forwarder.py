@@ -74,5 +74,5 @@ def has_pending_removal(replication: Replication, subject: Subject) -> bool:
             or sum(map(len, payloads)) > MAX_INSPECTED_BYTES
             or any(may_remove(_decode_cached(payload).command, subject) for payload in payloads)
         )
-    except (LookupError, UnreadableRecord, UnknownCommand):
+    except LookupError, UnreadableRecord, UnknownCommand:
         return True  # The entry is not stored yet, or applying it will report the error.

@@ -162,9 +162,9 @@ class RpcDispatcher:
         if is_change and not site.is_writable and str(params.get("vhost")) not in LOCAL_VHOSTS:
             raise protocol.conflict(site.refusal())
 
-    async def call_node(
-        self, node: int, command: api.Command[api.Result], timeout_s: float = CALL_TIMEOUT_S
-    ) -> api.Result:
+    async def call_node[Result](
+        self, node: int, command: api.Command[Result], timeout_s: float = CALL_TIMEOUT_S
+    ) -> Result:
         """Run ``command`` on ``node``, which may be this node. Raises the errors of ``forward``."""
         return command.parse_result(await self.forward(node, command.method, command.to_params(), timeout_s))
 
@@ -197,16 +197,16 @@ class RpcDispatcher:
             del self._pending[call_id]
             answer.cancel()  # Otherwise, asyncio logs a failure that arrived as the call was abandoned.
 
-    async def call_all(
-        self, command: api.Command[api.Result], timeout_s: float = BROADCAST_TIMEOUT_S
-    ) -> tuple[dict[int, api.Result], list[str]]:
+    async def call_all[Result](
+        self, command: api.Command[Result], timeout_s: float = BROADCAST_TIMEOUT_S
+    ) -> tuple[dict[int, Result], list[str]]:
         """Call all reachable nodes. Return the results by node ID and the names of the peers that failed."""
         nodes = [self._local.me.id, *sorted(self._peers.connections)]
         answers = await asyncio.gather(
             *(self.call_node(node, command, timeout_s) for node in nodes),
             return_exceptions=True,
         )
-        results: dict[int, api.Result] = {}
+        results: dict[int, Result] = {}
         unresponsive = []
         for node, answer in zip(nodes, answers, strict=True):
             if isinstance(answer, ControlError) and node != self._local.me.id:

@@ -361,7 +361,7 @@ class Compaction:
             short = self._storage.compactor.find_small_segments(MERGE_SEGMENT_COUNT)
             if short:
                 self._compact(now, *short)
-        except (LogClosed, LogFailed):  # The node notices this on its next append.
+        except LogClosed, LogFailed:  # The node notices this on its next append.
             return
         except OSError as error:
             delay_s = self._back_off(ALL_SEGMENTS, now)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.amqp.errors import AmqpError
@@ -16,10 +16,8 @@ from brokers.embedded.engine.core.metadata.state_machine import Metadata
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.cluster.directory import ClusterDirectory
 
-Connection = TypeVar("Connection", bound=ClientConnection)
 
-
-class ClientRegistry(Generic[Connection]):
+class ClientRegistry[Connection: ClientConnection]:
     """Indexes a node's connections. ``connections`` maps the open ones to their IDs."""
 
     def __init__(

@@ -64,7 +64,7 @@ class Rates:
             increase = [max(0, count - before) for count, before in zip(counts, self._counts, strict=True)]
             if increases and now - increases[-1][0] < MERGE_INTERVAL_S:
                 start, _, earlier = increases.pop()
-                increase = list(map(add, earlier, increase))
+                increase = list(map(add, earlier, increase, strict=True))
             increases.append((start, now, increase))
             self._counts = counts
         if not increases:
@@ -168,7 +168,7 @@ class Counters:
             removed.append(before[1])
             added.append(after[1])
         sums = [map(sum, zip(*tallies, strict=True)) for tallies in (added, removed)]
-        self._open_totals = tuple(map(sub, *sums))
+        self._open_totals = tuple(map(sub, *sums, strict=False))
 
     def _count_client(self, vhost: str, user: str, channels: int, sign: int) -> None:
         changes = [("vhosts", vhost, 1), ("users", user, 1), ("user_channels", user, channels)]

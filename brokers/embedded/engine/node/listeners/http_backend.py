@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Hashable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import SplitResult, unquote_to_bytes, urlencode, urlsplit
 
 import h11
@@ -34,8 +34,6 @@ MAX_ACTIVE_PER_CLIENT: Final = 16
 MAX_WAITING_PER_CLIENT: Final = 2048
 MAX_WAITING: Final = 8192
 
-T = TypeVar("T")
-
 
 class BackendError(Exception):
     """The backend gave no decision. The text never quotes a response, which could repeat the password."""
@@ -47,7 +45,7 @@ class Verdict(NamedTuple):
     """The user's tags, separated by spaces."""
 
 
-class ExpiringCache(Generic[T]):
+class ExpiringCache[T]:
     """Stores each value for ``ttl_s`` seconds. When the cache is full, the oldest value is evicted."""
 
     def __init__(self, ttl_s: float, clock: Callable[[], float] = time.monotonic) -> None:

@@ -13,7 +13,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
-from typing import Any
 
 from brokers.embedded.engine.config import ClusterConfig, ConfigError, NodeConfig
 from brokers.embedded.engine.core.recent import RecentDict
@@ -114,8 +113,6 @@ def _limit_depth(context: ssl.SSLContext, depth: int) -> None:
     accepted = RecentDict[bytes, None]()
 
     class DepthLimitedObject(ssl.SSLObject):
-        _sslobj: Any  # Its ``get_verified_chain`` has a public wrapper only from Python 3.13 on.
-
         def do_handshake(self) -> None:
             super().do_handshake()
             if (certificate := self.getpeercert(binary_form=True)) is None:
@@ -124,7 +121,7 @@ def _limit_depth(context: ssl.SSLContext, depth: int) -> None:
             if self.session_reused:
                 if fingerprint not in accepted:
                     raise ssl.SSLCertVerificationError("the TLS session cannot be resumed; connect again")
-            elif (count := len(self._sslobj.get_verified_chain()) - 2) > depth:
+            elif (count := len(self.get_verified_chain()) - 2) > depth:
                 raise ssl.SSLCertVerificationError(
                     f"CERTIFICATE_VERIFY_FAILED: the chain's depth is {count}, and the limit is {depth}"
                 )

@@ -6,7 +6,7 @@ import logging
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from brokers.embedded.engine.core.queue.deduplication import FORWARDED_RULE
 from brokers.embedded.engine.core.queue.entries import FORWARDED_FLAG
@@ -20,8 +20,6 @@ from brokers.embedded.engine.core.queue.runners import RunnerTag
 from brokers.embedded.engine.core.queue_protocol.expiry_and_limits import NEVER
 from brokers.embedded.engine.core.queue_protocol.proxy import QueueProxy
 from brokers.embedded.engine.core.queue_protocol.proxy_publishes import VhostBacklog
-
-Receipt = TypeVar("Receipt")
 
 MAX_IN_FLIGHT_BYTES = 8 << 20
 """Max bytes in flight per forwarder. A virtual host may have ``MAX_WINDOWS_PER_VHOST`` publish windows in total."""
@@ -37,7 +35,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Attempt(Generic[Receipt]):
+class Attempt[Receipt]:
     """A message in flight, and the answers of its target queues."""
 
     receipt: Receipt
@@ -52,7 +50,7 @@ class Attempt(Generic[Receipt]):
 
 
 @dataclass(eq=False, slots=True)
-class _TargetSink(Generic[Receipt]):
+class _TargetSink[Receipt]:
     """Implements ``client.ConfirmSink``: reports which queue has answered."""
 
     forwarder: Forwarder[Receipt]
@@ -82,7 +80,7 @@ class _TargetSink(Generic[Receipt]):
         return True
 
 
-class Forwarder(Generic[Receipt]):
+class Forwarder[Receipt]:
     """Publishes messages to queues, and reports the outcome of each one exactly once.
 
     The source of a message identifies it by a *receipt*, such as its position. The source must keep the message
