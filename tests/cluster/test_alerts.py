@@ -117,7 +117,10 @@ def wait_until_idle(services: Services) -> None:
     waiting = "select 1 from monitoring_notification where state in ('waiting', 'sending')"
     services.wait_for(lambda: not services.rows(waiting), "all notifications are recorded as sent")
     # An alert that fires again within minutes counts as flapping, and does not resolve for a long time.
-    with closing(sqlite3.connect(services.home / "console.sqlite3", WAIT_TIMEOUT_S)) as database, database:
+    with (
+        closing(sqlite3.connect(services.home / "console.sqlite3", timeout=WAIT_TIMEOUT_S)) as database,
+        database,
+    ):
         database.execute(
             "update monitoring_alert set fired = datetime(fired, '-1 hour') where resolved is not null"
         )

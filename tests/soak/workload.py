@@ -157,7 +157,9 @@ class Churn:
         On the normal schedule, some tasks are hourly. The memory of a task's first run would then appear
         long after the warm-up, and look like a leak.
         """
-        with closing(sqlite3.connect(self._stack.home / "console.sqlite3", WAIT_TIMEOUT_S)) as database:
+        with closing(
+            sqlite3.connect(self._stack.home / "console.sqlite3", timeout=WAIT_TIMEOUT_S)
+        ) as database:
             tasks = [task for (task,) in database.execute("SELECT task FROM django_celery_beat_periodictask")]
         assert EVALUATION_TASK in tasks, tasks
         random.shuffle(tasks)
