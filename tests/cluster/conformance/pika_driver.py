@@ -252,7 +252,8 @@ def process_events() -> None:
     """Process pending I/O and report closed connections and channels."""
     for name, connection in list(connections.items()):
         try:
-            connection.process_data_events(0.002)
+            with contextlib.suppress(exceptions.ChannelClosedByBroker):  # The second loop reports it.
+                connection.process_data_events(0.002)
         except exceptions.AMQPError as error:
             del connections[name]
             emit(event="disconnected", c=name, **error_fields(error))

@@ -2,9 +2,11 @@
 'use strict';
 
 const crypto = require('node:crypto');
+const path = require('node:path');
 const readline = require('node:readline');
 const amqp = require('amqplib');
-const methods = require('amqplib/lib/defs');
+// The package does not export its method IDs, which transactions need.
+const methods = require(path.join(path.dirname(require.resolve('amqplib')), 'lib/defs'));
 
 const connections = new Map();
 const channels = new Map();
