@@ -70,6 +70,8 @@ def wait_until_closed(cluster: Cluster, connection: pika.BlockingConnection) -> 
             connection.process_data_events(0.01)
         except pika.exceptions.ConnectionClosedByBroker as error:
             return error.reply_code, error.reply_text
+        except pika.exceptions.ChannelClosedByBroker:
+            pass  # pika repeats each earlier channel error once.
         return None
 
     return cluster.wait_for(closed, "the connection is closed")

@@ -211,8 +211,8 @@ def test_consumers_receive_messages_round_robin(place: ClientPlacement) -> None:
 
 def test_bodies_larger_than_a_frame(place: ClientPlacement) -> None:
     queue = place.queue()
-    channel = place.channel(confirm=True, connection=place.connection(frame_max=4096))
-    sizes = (0, 1, 4088, 4089, 131_064, 5_000_000)
+    channel = place.channel(confirm=True, connection=place.connection(frame_max=8192))
+    sizes = (0, 1, 8184, 8185, 131_064, 5_000_000)
     for size in sizes:
         channel.publish(queue, fill=size)
     assert channel.confirmed()
