@@ -1,33 +1,19 @@
-"""The product starts on the newest supported Python, and its installation refuses unsupported platforms."""
+"""The installation refuses unsupported platforms, and replaces an environment that has an older Python."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
-from tests.packaging.new_user import Checkout, check_make_run, fresh_checkout
 from tests.release_check.steps import PYTHON_VERSIONS
 
 TOO_NEW: Final = f"sys.version_info = (3, {int(PYTHON_VERSIONS[-1].removeprefix('3.')) + 1}, 0)"
-
-
-@pytest.fixture
-def newest(monkeypatch: pytest.MonkeyPatch) -> Iterator[Checkout]:
-    monkeypatch.setenv("PIP_COMPILE", "no")  # The product imports a small part of its dependencies.
-    with fresh_checkout(PYTHON_VERSIONS[-1]) as checkout:
-        yield checkout
-
-
-@pytest.mark.slow
-def test_make_run_works_on_the_newest_python(newest: Checkout) -> None:
-    check_make_run(newest)
 
 
 @pytest.mark.parametrize(
@@ -63,6 +49,22 @@ def test_setup_refuses_an_unsupported_platform(tmp_path: Path, system: str, patc
     assert command in " ".join(
         (PROJECT_ROOT / "docs/getting-started/containers.md").read_text().replace("\\", "").split()
     )
+
+
+def test_setup_replaces_an_older_python_but_keeps_the_packages_of_running_processes(tmp_path: Path) -> None:
+    package = tmp_path / "lib/python3.11/site-packages/django"
+    package.mkdir(parents=True)
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/python").symlink_to("/bin/false")  # It fails the check of the version.
+    (tmp_path / ".dev-installed").touch()
+    subprocess.run(
+        ["sh", PROJECT_ROOT / "requirements/setup.sh", tmp_path, os.devnull],
+        env={**os.environ, "PYTHON": sys.executable},
+        check=True,
+    )
+    assert (tmp_path / "bin/python").samefile(sys.executable)
+    assert package.exists()
+    assert not (tmp_path / ".dev-installed").exists()
 
 
 @pytest.mark.parametrize("patch", ["sys.platform = 'darwin'", TOO_NEW])

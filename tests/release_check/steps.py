@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from dataclasses import dataclass
 from typing import Final
 
@@ -56,13 +55,10 @@ def _run_tests(*arguments: str, ignored: tuple[str, ...] = (), workers: int = 0)
 
 
 def _check_python(version: str) -> Step:
-    # The fast tier already runs on this interpreter.
-    is_running = version == "{}.{}".format(*sys.version_info)
-    selection = f"{version} and test_make_run" if is_running else version
     return Step(
         f"python-{version}",
-        f"python -m pytest -s {NO_HANG_TIMEOUT} tests/packaging/new_user.py -k '{selection}'",
-        f"`make run`{'' if is_running else ' and `make test`'} in a fresh copy, without root",
+        f"python -m pytest -s {NO_HANG_TIMEOUT} tests/packaging/new_user.py -k {version}",
+        "`make run` and `make test` in a fresh copy, without root",
     )
 
 
