@@ -22,7 +22,7 @@ from mqconsole.container import process, users, volume
 RABBITMQ_SERVER: Final = "rabbitmq-server"
 DETACHED: Final = "-detached"
 SERVER_COMMANDS: Final = (["run"], ["demo"], ["cluster", "run"], ["console", "run"])
-RESERVED_MEMORY_BYTES: Final = {"processes": 384 << 20, "threads": 256 << 20, "off": 0}
+RESERVED_MEMORY_BYTES: Final = {"processes": 416 << 20, "threads": 288 << 20, "off": 0}
 """The memory of all processes except the node, with some room for requests, by ``MQ_CONSOLE_MODE``."""
 MIN_MEMORY_FOR_CONSOLE_BYTES: Final = 384 << 20
 MIN_MEMORY_FOR_PROCESSES_BYTES: Final = 640 << 20

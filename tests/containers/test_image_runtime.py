@@ -138,7 +138,7 @@ def test_the_console_recovers_and_runs_alerts_and_backups_in_one_process(
     assert re.findall(r"(\w+) restarted", broker.logs()) == ["web"]
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="known issue: the container uses 255 MB")
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="known issue: the container uses 288 MB")
 def test_a_container_with_one_console_process_meets_its_memory_target(
     podman: Podman, image: str, tmp_path: Path
 ) -> None:

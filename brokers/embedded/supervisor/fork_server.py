@@ -9,6 +9,7 @@ See docs/design/deployment.md#console-processes.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import ctypes
 import gc
 import json
@@ -180,9 +181,35 @@ def serve(details: Mapping[str, object], after_fork: Callable[[], None] = lambda
                 os.close(descriptor)
     request = convert(json.loads(message), _ForkRequest)
     _become_child(supervisor, request.name, request.env, *descriptors)
-    after_fork()
-    sys.argv = request.argv
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    with _exiting_without_teardown():
+        after_fork()
+        sys.argv = request.argv
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+
+
+@contextmanager
+def _exiting_without_teardown() -> Iterator[None]:
+    """End the process after its threads and the exit handlers that it registers in this block.
+
+    The interpreter would then free every object, and so copy all shared pages. A small container has no room
+    for that copy.
+    """
+    status = 1
+
+    @atexit.register
+    def exit_now() -> None:
+        try:
+            sys.stdout.flush()
+            sys.stderr.flush()
+        finally:
+            os._exit(status)
+
+    try:
+        yield
+    except SystemExit as request:
+        status = request.code if isinstance(request.code, int) else int(request.code is not None)
+        raise
+    status = 0
 
 
 def _fork_orphan() -> bool:

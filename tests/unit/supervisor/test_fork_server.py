@@ -31,6 +31,14 @@ if sys.argv[1:]:
     sys.exit(int(sys.argv[1]))
 signal.pause()
 """
+ENDING_PROGRAM = """
+import atexit, os, sys
+class Shared:
+    def __del__(self, write=os.write):
+        write(1, b"freed")
+sys.shared = Shared()
+atexit.register(print, "handled", end="")
+"""
 Scenario = Callable[[Supervisor, ForkServer], Awaitable[None]]
 
 
@@ -67,6 +75,16 @@ def test_a_forked_process_has_its_own_output_environment_and_exit_code(tmp_path:
         assert await supervisor.run_once(program(server, "0")) == f"preloaded job red {os.getpid()}"
         with pytest.raises(StartFailed, match="job exited with 7"):
             await supervisor.run_once(program(server, "7"))
+
+    run_scenario(tmp_path, scenario)
+
+
+def test_a_forked_process_runs_its_exit_handlers_but_frees_no_shared_objects(tmp_path: Path) -> None:
+    (tmp_path / "ending.py").write_text(ENDING_PROGRAM)
+
+    async def scenario(supervisor: Supervisor, server: ForkServer) -> None:
+        ending = ProcessSpec("job", python_command("-m", "ending"), spawn=server.fork)
+        assert await supervisor.run_once(ending) == "handled"
 
     run_scenario(tmp_path, scenario)
 
