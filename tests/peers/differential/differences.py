@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from itertools import combinations
+from itertools import combinations, takewhile
 from typing import TypeGuard
 
 from brokers.embedded.engine.core.amqp import methods as m
@@ -124,6 +124,20 @@ def _rejects_at_max_length(mismatch: Mismatch) -> bool:
     }
     nacks = dict.fromkeys(theirs.confirms, False)
     return bool(overshot) and replace(theirs, queues=theirs.queues | overshot, confirms=nacks) == ours
+
+
+def _keeps_deliveries_of_failed_commit(mismatch: Mismatch) -> bool:
+    *earlier, last = mismatch.program
+    own_actions = (action for channel, action in reversed(earlier) if channel == last.channel)
+    transaction = takewhile(
+        lambda action: not isinstance(action, m.TxSelect | m.TxCommit | m.TxRollback), own_actions
+    )
+    ours = mismatch.ours
+    return (
+        "partial tx completion" in _error(ours)
+        and any(isinstance(action, Settle) for action in transaction)
+        and replace(mismatch.rabbitmq, queues=ours.queues, deliveries=ours.deliveries) == ours
+    )
 
 
 def _count_fewer_quorum_consumers(mismatch: Mismatch) -> Observation:
@@ -393,6 +407,24 @@ DIFFERENCES = (
                 ),
             ),
             *[Step(1, Publish(m.BasicPublish("", "q1"), BasicProperties(), b""))] * 2,
+        ],
+    ),
+    Difference(
+        "failed-commit",
+        _keeps_deliveries_of_failed_commit,
+        [
+            Step(
+                1,
+                m.QueueDeclare(
+                    "q1", durable=True, arguments={"x-max-length": 1, "x-overflow": "reject-publish"}
+                ),
+            ),
+            Step(1, Publish(m.BasicPublish("", "q1"), BasicProperties(), b"")),
+            Step(1, m.BasicGet("q1")),
+            Step(1, m.TxSelect()),
+            Step(1, Settle(m.BasicAck(0), 0)),
+            *[Step(1, Publish(m.BasicPublish("", "q1"), BasicProperties(), b""))] * 2,
+            Step(1, m.TxCommit()),
         ],
     ),
     Difference(
