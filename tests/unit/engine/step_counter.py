@@ -15,7 +15,8 @@ def count_instructions(action: Callable[[], object]) -> int:
     def trace(frame: FrameType, event: str, _: Any) -> Any:
         nonlocal count
         frame.f_trace = trace  # Without it, Python skips the first call of each function.
-        frame.f_trace_opcodes = True
+        # A dataclass stops comparing at the first different field, which can be a reading of the real machine.
+        frame.f_trace_opcodes = frame.f_code.co_qualname != "__create_fn__.<locals>.__eq__"
         frame.f_trace_lines = False
         count += 1
         return trace
