@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import weakref
 from pathlib import Path
 from typing import cast
@@ -135,6 +134,7 @@ def test_fault_while_sending_confirms_restarts_only_the_queue(
     virtual_time.run(run())
 
 
+@pytest.mark.usefixtures("no_automatic_collections")
 def test_deleted_queue_leaves_no_reference_cycles(tmp_path: Path) -> None:
     async def run() -> None:
         node = await node_with_queues(tmp_path, 1)
@@ -145,15 +145,11 @@ def test_deleted_queue_leaves_no_reference_cycles(tmp_path: Path) -> None:
         replica.leader.dispatcher.check_expiry = replica.leader.limits._classify_expiry
         leader = weakref.ref(replica.leader)
         del replica
-        gc.disable()
-        try:
-            node.queues.remove(info, Reason.DELETED)
+        node.queues.remove(info, Reason.DELETED)
+        await asyncio.sleep(0)
+        while node.queues.has_work():
             await asyncio.sleep(0)
-            while node.queues.has_work():
-                await asyncio.sleep(0)
-            assert leader() is None
-        finally:
-            gc.enable()
+        assert leader() is None
         await node.stop()
 
     virtual_time.run(run())
