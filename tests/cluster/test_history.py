@@ -168,17 +168,6 @@ def test_filters_by_outcome_and_consumer(cluster: Cluster) -> None:
         rows(cluster, outcome="lost")
 
 
-def test_an_idle_queue_writes_nothing(cluster: Cluster) -> None:
-    def disk_used() -> int:
-        return sum(node["disk_used"] for node in cluster.snapshot()["nodes"])
-
-    cluster.wait_for(lambda: outcomes(cluster)[9] == "unacked", "the history is up to date")
-    time.sleep(2.5)  # By then the journal is written and disk usage is reported.
-    before = disk_used()
-    time.sleep(2.0)
-    assert disk_used() == before
-
-
 def test_history_survives_leader_kill(cluster: Cluster) -> None:
     before = [events(row) for row in rows(cluster, first=0)]
     leader = cluster.queue(QUEUE)["leader"]

@@ -16,6 +16,7 @@ from brokers.embedded.engine.core.amqp import methods as m
 from brokers.embedded.engine.core.amqp.frames import HEARTBEAT, method_frame
 from brokers.embedded.engine.core.amqp.translation import FrontEnd, TranslatedConnection
 from brokers.embedded.engine.management import cluster_view, peer_reports, queue_stats
+from brokers.embedded.engine.node.cluster.snapshots import SNAPSHOT_DELAY_S
 from brokers.embedded.engine.node.listeners import stomp
 from brokers.embedded.engine.node.scheduler import Sweep
 from tests.unit.engine.amqp.recording import publish
@@ -282,6 +283,23 @@ def test_the_node_statistics_follow_idle_clients_and_queues(
         assert counts() == [0, 0, 0, 0, 0, 1]
         assert not broker.node.view.connections("users")
         assert not broker.node.broker.counters.uncounted
+
+    run(scenario)
+
+
+def test_a_queue_with_an_unacked_message_appends_nothing_while_it_is_idle(run: Run) -> None:
+    async def scenario(broker: Broker) -> None:
+        log = broker.node.replication.log
+        publisher = await broker.connect()
+        await publisher.call(m.QueueDeclare("q", durable=True))
+        await subscribe(broker, "amqp", heartbeat_s=0)
+        publisher.send(publish(1))
+        (replica,) = broker.node.queues.replicas.values()
+        await until(lambda: replica.state.journals.last)
+        # The size of the log is no measure: a sync mark and a snapshot follow the last entry after a delay.
+        end = log.end_of(replica.group)
+        await asyncio.sleep(2 * SNAPSHOT_DELAY_S)
+        assert log.end_of(replica.group) == end
 
     run(scenario)
 
