@@ -19,7 +19,6 @@ the lost record is unknown.
 from __future__ import annotations
 
 import mmap
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -32,10 +31,6 @@ from brokers.embedded.engine.storage.losses import Damage, LostRecords, supersed
 from brokers.embedded.engine.storage.table import SegmentTable, SnapshotLocation
 
 Buffer = mmap.mmap | bytes
-_MAGIC = re.compile(re.escape(fmt.RECORD_MAGIC))
-"""Used instead of ``mmap.find``, which reads past the end of the mapping and crashes the process in Python
-3.11.2 (Debian 12).
-"""
 
 
 class ScanResult(NamedTuple):
@@ -120,10 +115,9 @@ def _find_records(data: Buffer, salt: int) -> tuple[list[ScannedRecord], list[tu
 def _find_next_header(data: Buffer, offset: int, salt: int) -> int:
     """Return the offset of the next valid header, or the length of ``data`` if there is none."""
     while True:
-        match = _MAGIC.search(data, offset)
-        if match is None:
+        offset = data.find(fmt.RECORD_MAGIC, offset)
+        if offset < 0:
             return len(data)
-        offset = match.start()
         if fmt.unpack_header(data[offset : offset + fmt.HEADER_BYTES], 0, salt + offset) is not None:
             return offset
         offset += 1
