@@ -344,7 +344,8 @@ def test_roles_that_are_only_in_the_id_token_need_a_new_one(
         response = post(*args, **kwargs)
         issuer = SocialAccount.objects.get().extra_data["id_token"]["iss"]
         claims = {"iss": issuer, "aud": "console", "sub": subject, "groups": ["mq-admins"]}
-        response._content = json.dumps(response.json() | {"id_token": jwt.encode(claims, "k" * 32)}).encode()
+        id_token = jwt.encode(claims, jwt.Key.load("k" * 32, "HS256"))
+        response._content = json.dumps(response.json() | {"id_token": id_token}).encode()
         return response
 
     monkeypatch.setattr(requests.Session, "post", post_with_id_token)

@@ -61,7 +61,9 @@ class Issuer(HTTPServer):
         return {name: value for name, value in {**claims, **changes}.items() if value is not None}
 
     def token(self, key: str = "old", kid: str = "", **changes: object) -> str:
-        return jwt.encode(self.claims(**changes), KEYS[key], "RS256", {"kid": kid or key})
+        return jwt.encode(
+            self.claims(**changes), jwt.Key.load(KEYS[key], "RS256"), headers={"kid": kid or key}
+        )
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -125,7 +127,9 @@ def test_invalid_tokens_are_refused_and_never_logged(
         "algorithm is a list": forged({"alg": [], "kid": "old"}, issuer.claims()),
         "nested header": base64url_encode(b'{"a":' + b"[" * 5000).decode() + f".{'A' * 20}.AA",
         "key of another type": jwt.encode(
-            issuer.claims(), ec.generate_private_key(ec.SECP256R1()), "ES256", {"kid": "old"}
+            issuer.claims(),
+            jwt.Key.load(ec.generate_private_key(ec.SECP256R1()), "ES256"),
+            headers={"kid": "old"},
         ),
         "wrong key": issuer.token("new", kid="old"),
         "unknown key": issuer.token("new"),
@@ -334,6 +338,18 @@ def test_a_response_that_never_ends_is_interrupted(issuer: Issuer, monkeypatch: 
     monkeypatch.setattr(signing_keys, "DOWNLOAD_TIMEOUT_S", 0.2)
     with pytest.raises((OSError, json.JSONDecodeError)):
         signing_keys.download_keys(OAuthSettings(issuer.url, "mq", "mq."))
+
+
+def test_a_key_that_names_an_algorithm_verifies_no_other(issuer: Issuer) -> None:
+    settings = OAuthSettings(issuer.url, "mq", "mq.")
+    token = jwt.encode(issuer.claims(), jwt.Key.load(KEYS["old"], "PS256"))
+    unrestricted_key = signing_keys.download_keys(settings)["old"]
+    assert token_logins.verify(token, unrestricted_key, settings).user == "app"
+
+    issuer.documents["/keys"]["keys"][0]["alg"] = "RS256"
+    restricted_key = signing_keys.download_keys(settings)["old"]
+    with pytest.raises(token_logins.InvalidToken, match="does not match the key's algorithm"):
+        token_logins.verify(token, restricted_key, settings)
 
 
 @pytest.mark.parametrize(

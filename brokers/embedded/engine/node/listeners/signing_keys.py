@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Hashable
 from contextlib import closing, suppress
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import jwt
@@ -30,19 +30,13 @@ MAX_KEYS: Final = 100
 _log = logging.getLogger(__name__)
 
 
-class SigningKey(NamedTuple):
-    key: Any
-    algorithm: str | None
-    """The only algorithm that the provider uses the key with, if it names one."""
-
-
 class SigningKeys:
     """Caches the identity provider's public keys. While the provider is unreachable, the last keys stay in use."""
 
     def __init__(self, settings: OAuthSettings, loop: asyncio.AbstractEventLoop) -> None:
         self._settings = settings
         self._loop = loop
-        self._keys: dict[str | None, SigningKey] = {}
+        self._keys: dict[str | None, jwt.PyJWK] = {}
         self._waiting: dict[Hashable, Callable[[], None]] = {}
         self._refresh_requested = asyncio.Event()
         self._task = loop.create_task(self._refresh_forever())
@@ -50,7 +44,7 @@ class SigningKeys:
     def close(self) -> None:
         self._task.cancel()
 
-    def get(self, key_id: str | None) -> SigningKey | None:
+    def get(self, key_id: str | None) -> jwt.PyJWK | None:
         """Return the key with this ID. A token may omit the ID if the provider has a single key."""
         if key_id is None and len(self._keys) == 1:
             return next(iter(self._keys.values()))
@@ -82,7 +76,7 @@ class SigningKeys:
                     await self._refresh_requested.wait()
 
 
-def download_keys(settings: OAuthSettings) -> dict[str | None, SigningKey]:
+def download_keys(settings: OAuthSettings) -> dict[str | None, jwt.PyJWK]:
     """Return the provider's public signing keys by ID. Blocks.
 
     Raises ``OSError``, ``HTTPException`` or ``ValueError``.
@@ -96,7 +90,7 @@ def download_keys(settings: OAuthSettings) -> dict[str | None, SigningKey]:
         # A published private key ("d") lets anyone sign.
         if is_asymmetric and entry.get("use", "sig") == "sig" and "d" not in entry:
             try:
-                keys[entry.get("kid")] = SigningKey(jwt.PyJWK(entry).key, entry.get("alg"))
+                keys[entry.get("kid")] = jwt.PyJWK(entry)
             except (jwt.PyJWTError, ValueError, TypeError, NotImplementedError) as error:
                 _log.warning("signing key %.100r is ignored: %.200r", entry.get("kid"), error)
     return keys

@@ -21,7 +21,7 @@ from brokers.embedded.engine.core.metadata.oauth_scopes import Token
 from brokers.embedded.engine.core.metadata.state_machine import Metadata
 from brokers.embedded.engine.core.pacing import TimeSlice
 from brokers.embedded.engine.node.listeners.oauth_settings import MAX_TOKEN_BYTES, OAuthSettings
-from brokers.embedded.engine.node.listeners.signing_keys import SigningKey, SigningKeys
+from brokers.embedded.engine.node.listeners.signing_keys import SigningKeys
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.system.environment import env
 
@@ -149,13 +149,13 @@ def read_key_id(encoded: str, settings: OAuthSettings) -> str | None:
     return header.get("kid")
 
 
-def verify(encoded: str, key: SigningKey, settings: OAuthSettings) -> Token:
+def verify(encoded: str, key: jwt.PyJWK, settings: OAuthSettings) -> Token:
     """Check the signature, issuer, audience and lifetime of a token. Raises ``InvalidToken``."""
     try:
         claims = jwt.decode(
             encoded,
-            key.key,
-            algorithms=[name for name in settings.algorithms if key.algorithm in (None, name)],
+            key,
+            algorithms=settings.algorithms,
             audience=settings.resource_server_id,
             issuer=[settings.issuer],
             leeway=NOT_BEFORE_LEEWAY_S,
@@ -163,7 +163,6 @@ def verify(encoded: str, key: SigningKey, settings: OAuthSettings) -> Token:
         )
         expires_at = float(claims["exp"])
     except (jwt.PyJWTError, TypeError, ValueError, OverflowError, RecursionError) as error:
-        # PyJWT raises TypeError when the key is of another type than the algorithm needs.
         raise InvalidToken(str(error)) from error
     if expires_at <= time.time():
         raise InvalidToken("the token has expired")
