@@ -72,7 +72,8 @@ def observe(service: AuthService, port: int, url: str) -> dict[str, object]:
                 channel.confirm_delivery()
                 operation(channel)
         except pika.exceptions.AMQPError as error:
-            results[f"{name}: error"] = re.sub("(configure|write|read) access", "access", str(error))
+            text = str(error).replace(f"port={port}", "port=PORT")  # pika appends the broker's address.
+            results[f"{name}: error"] = re.sub("(configure|write|read) access", "access", text)
         results[name] = [
             re.sub(r"amq\.gen-[\w-]+", "amq.gen", str(sorted(request.items())))
             for request in service.requests

@@ -16,7 +16,7 @@ from django.urls.converters import SlugConverter
 
 from brokers.embedded.ctl.commands import COMMANDS_BY_TOOL
 from brokers.embedded.ctl.output import FORMATTERS
-from brokers.embedded.engine.core.amqp.table import encode_field, short_string
+from brokers.embedded.engine.core.amqp.table import Table, encode_table, short_string
 from brokers.embedded.http_api.resources import ROUTES
 from brokers.embedded.http_api.server.settings import Service, Settings
 from tests.cluster.ctl.runner import Ctl
@@ -66,13 +66,13 @@ def client(target: Target) -> Iterator[None]:
     response = target.send(target.management, "POST", "definitions", definitions)
     assert response.is_success, response.text
     properties = dict.fromkeys(("connection_name", "product", "version", TEXT), TEXT)
-    parameters = pika.ConnectionParameters(
-        "127.0.0.1", target.node.amqp, "shop", heartbeat=0, client_properties=properties
-    )
     with pytest.MonkeyPatch.context() as patch:
         # Pika would send bytes as a byte array, and not as a string.
-        patch.setattr(pika.data, "encode_value", encode_value)
-        patch.setattr(pika.data, "encode_short_string", encode_short_string)
+        patch.setattr(pika.data, "encode_table", append_table)
+        patch.setattr(pika.data, "encode_short_string", append_short_string)
+        parameters = pika.ConnectionParameters(
+            "127.0.0.1", target.node.amqp, "shop", heartbeat=0, client_properties=properties
+        )
         with pika.BlockingConnection(parameters) as connection:
             channel = connection.channel()
             channel.confirm_delivery()
@@ -87,12 +87,12 @@ def client(target: Target) -> Iterator[None]:
             yield
 
 
-def encode_value(pieces: list[bytes], value: object) -> int:
-    pieces.append(encode_field("", value)[1:])
+def append_table(pieces: list[bytes], table: Table | None) -> int:
+    pieces.append(encode_table(table or {}))
     return len(pieces[-1])
 
 
-def encode_short_string(pieces: list[bytes], value: str | bytes) -> int:
+def append_short_string(pieces: list[bytes], value: str | bytes) -> int:
     pieces.append(short_string(value) if isinstance(value, str) else bytes([len(value)]) + value)
     return len(pieces[-1])
 
