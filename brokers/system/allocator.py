@@ -1,4 +1,4 @@
-"""Limits the freed memory that glibc retains in a long-running process."""
+"""Limits the unused memory that glibc and the kernel retain in a long-running process."""
 
 from __future__ import annotations
 
@@ -7,13 +7,25 @@ import threading
 import time
 from typing import Final
 
-MMAP_THRESHOLD_BYTES: Final = 4 << 20
+MMAP_THRESHOLD_BYTES: Final = 128 << 10
+"""glibc's initial value. Larger buffers would fragment the heap, because small blocks settle between them."""
 TRIM_INTERVAL_S: Final = 60.0
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
+_PR_SET_THP_DISABLE: Final = 41
 
 _libc: Final = ctypes.CDLL(None)
+
+
+def disable_huge_pages() -> None:
+    """Disable transparent huge pages for this process and its future descendants.
+
+    Python 3.15 requests them for its objects. Over the following hours, the kernel then fills the unused parts of
+    each 2 MiB range, and copies the pages that forked processes share. See PR_SET_THP_DISABLE(2const).
+    """
+    # The result is irrelevant: a sandbox that lacks this option only misses the savings.
+    _libc.prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
 def use_one_arena() -> None:
@@ -26,11 +38,14 @@ def use_one_arena() -> None:
 
 
 def limit_retained_memory() -> None:
-    """Use one arena, and fix the size from which a freed buffer is unmapped. Call this before threads start.
+    """Use small pages and one arena, and fix the size from which a freed buffer is unmapped.
+
+    Call this before threads start.
 
     By default, glibc raises that size to the largest buffer freed so far, such as the 16 MiB of a password check.
-    The fixed size makes copies of several MiB five times slower, so a node calls only ``use_one_arena``.
+    The fixed size makes copies of large buffers five times slower, so a node calls only ``use_one_arena``.
     """
+    disable_huge_pages()
     use_one_arena()
     _set_option(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
     _set_option(_M_TRIM_THRESHOLD, 2 * MMAP_THRESHOLD_BYTES)  # The ratio of glibc's own adjustment.

@@ -12,6 +12,7 @@ from typing import Any
 from brokers.embedded.engine.log_files import SUPERVISOR_PREFIX
 from brokers.embedded.supervisor.child import Child, ProcessSpec, describe_exit
 from brokers.embedded.supervisor.logs import LogFile
+from brokers.system.allocator import disable_huge_pages
 from brokers.system.environment import env
 
 
@@ -42,6 +43,7 @@ class Supervisor:
         self._echoes_logs = env.MQ_LOG_CONSOLE
         self._log = LogFile(logs / "supervisor.log", "supervisor")
         self._failure: str | None = None
+        disable_huge_pages()  # The children inherit this, so it also covers their imports.
 
     def report(self, text: str) -> None:
         """Show a message to the operator and write it to the log."""
