@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 import signal
+import subprocess
 import sys
 from pathlib import Path
 from typing import Final
@@ -51,8 +52,9 @@ def main() -> int:
                 is_detached = False
         if is_detached:
             # The server keeps standard output, so that its log is still the container's log.
-            no_input = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
-            os.posix_spawnp(command[0], command, os.environ, file_actions=[no_input], setsid=True)
+            subprocess.Popen(  # noqa: S603  The user has chosen the command.
+                command, stdin=subprocess.DEVNULL, start_new_session=True
+            )
             return 0
         # Python ignores these signals, and a program would inherit that.
         for ignored in (signal.SIGPIPE, signal.SIGXFSZ):
