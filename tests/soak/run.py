@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from brokers.embedded.engine.control import api
+from brokers.embedded.engine.core.memory import FULL_SIZE_LIMIT_BYTES
 from brokers.embedded.engine.processes import node_name
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.features.demo import shop
@@ -59,6 +60,8 @@ HELPERS: Final = frozenset({"celery_app", "engine.management.reading", "standby 
 """These exit by design: the demo's Celery application after a lost connection, and an idle or starved reader."""
 HISTORY_RETENTION_MS: Final = 60_000
 BACKLOG_TTL_MS: Final = 300_000
+NODE_MEMORY_LIMIT_BYTES: Final = FULL_SIZE_LIMIT_BYTES * 3 // 8
+"""Scales the log cache to 24 MiB, which the load always fills. A varying cache would hide or mimic a leak."""
 VERIFIED_QUEUE: Final = "soak.verified"
 SEGMENT_FILE_PATTERN: Final = re.compile(r"/log/\d+\.")
 MANAGE: Final = (sys.executable, str(SOURCE_ROOT / "manage.py"))
@@ -110,7 +113,7 @@ class Soak:
     """A primary with three nodes, the console, the archive and the demo, and a standby with one node."""
 
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
-        engine = builds.environment(COMPILED)
+        engine = builds.environment(COMPILED) | {"MQ_MEMORY_LIMIT": str(NODE_MEMORY_LIMIT_BYTES)}
         self.mqtt_port = free_base_port(3)
         self.stack = stack = Stack(
             directory / "primary", (*MANAGE, "run"), MQ_MQTT_PORT=str(self.mqtt_port), **engine
