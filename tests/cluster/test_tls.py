@@ -6,6 +6,7 @@ import socket
 import ssl
 import subprocess
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pika
@@ -201,8 +202,9 @@ def test_certificates_are_reloaded_without_dropping_connections(
 
     write(client_ca, successor.cert.read_bytes(), "Reloaded the TLS certificate")
     connect(cluster, 0, successor, successor.issue("/CN=anna"), external=False).close()
-    with pytest.raises((ssl.SSLError, pika.exceptions.AMQPConnectionError)):
-        connect(cluster, 0, successor, old_client, external=False)
+    # This error can remain in OpenSSL's queue of its thread, and break ``established`` (CPython issue 148594).
+    with ThreadPoolExecutor(1) as pool, pytest.raises((ssl.SSLError, pika.exceptions.AMQPConnectionError)):
+        pool.submit(connect, cluster, 0, successor, old_client, external=False).result()
     assert established.channel().is_open
     established.close()
 
