@@ -18,7 +18,8 @@ from tests.cluster.harness import Cluster
 from tests.cluster.machines import Machine
 
 REQUIREMENTS_DIR: Final = PROJECT_ROOT / "requirements"
-COMMAND_TIMEOUT_S: Final = 900
+COMMAND_TIMEOUT_S: Final = 1200
+"""The limit for a suite that hangs. Celery's canvas tests take 11 minutes, and over 15 on a busy machine."""
 
 RecordProperty = Callable[[str, object], None]
 
