@@ -12,6 +12,7 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from brokers.embedded.engine.control.protocol import ControlError
+from brokers.embedded.engine.core.queue_protocol.recorder import JOURNAL_INTERVAL_MS
 from tests.cluster.harness import Cluster
 from tests.timeouts import WAIT_TIMEOUT_S
 
@@ -170,6 +171,9 @@ def test_filters_by_outcome_and_consumer(cluster: Cluster) -> None:
 
 def test_history_survives_leader_kill(cluster: Cluster) -> None:
     before = [events(row) for row in rows(cluster, first=0)]
+    # A journal that is due precedes the ack below in the log, so it is committed with that ack at the latest.
+    journal_due_at = time.time() + JOURNAL_INTERVAL_MS / 1000
+    cluster.wait_for(lambda: time.time() > journal_due_at, "the journal of these events is due")
     leader = cluster.queue(QUEUE)["leader"]
     third = named_channel(
         cluster, "late", next(name for name in cluster.names if name not in (leader, "node3"))
