@@ -14,6 +14,17 @@ from tests.peers.harness import Broker
 from tests.timeouts import until
 
 
+def read_counters(rabbit: RabbitCluster, vhost: str) -> Counter[str]:
+    """Return RabbitMQ's unroutable messages of ``vhost``, and the sums of its exchanges' counters."""
+    with rabbit.open_api() as api:
+        (vhost_row,) = (row for row in api.get("vhosts").json() if row["name"] == vhost)
+        exchanges = [row for row in api.get("exchanges").json() if row["vhost"] == vhost]
+    counters = Counter(unroutable=vhost_row.get("message_stats", {}).get("drop_unroutable", 0))
+    for name in ("publish_in", "publish_out"):
+        counters[name] = sum(row.get("message_stats", {}).get(name, 0) for row in exchanges)
+    return counters
+
+
 def test_report_matches_the_client(
     rabbit: RabbitCluster, cluster: Cluster, shop: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -44,6 +55,9 @@ def test_report_matches_the_client(
             rows = [row for row in report.routes if row.vhost == shop.vhost]
             return Counter({(row.exchange, row.outcome, row.queues): row.count for row in rows})
 
+        # A reading during RabbitMQ's update of its counters cannot attribute the unroutable messages.
+        expected = Counter(unroutable=3, publish_in=10, publish_out=12)
+        until(lambda: read_counters(rabbit, shop.vhost) == expected, "RabbitMQ has counted all messages")
         changes: list[tuple[str, bool]] = []
         until(lambda: count().total() >= 10, "all messages are reported")
         assert count() == {
