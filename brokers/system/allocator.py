@@ -5,7 +5,10 @@ from __future__ import annotations
 import ctypes
 import threading
 import time
+from contextlib import suppress
 from typing import Final
+
+from brokers.system.process_options import ProcessOption, set_process_option
 
 MMAP_THRESHOLD_BYTES: Final = 128 << 10
 """glibc's initial value. Larger buffers would fragment the heap, because small blocks settle between them."""
@@ -13,7 +16,6 @@ TRIM_INTERVAL_S: Final = 60.0
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
-_PR_SET_THP_DISABLE: Final = 41
 
 _libc: Final = ctypes.CDLL(None)
 
@@ -24,8 +26,8 @@ def disable_huge_pages() -> None:
     Python 3.15 requests them for its objects. Over the following hours, the kernel then fills the unused parts of
     each 2 MiB range, and copies the pages that forked processes share. See PR_SET_THP_DISABLE(2const).
     """
-    # The result is irrelevant: a sandbox that lacks this option only misses the savings.
-    _libc.prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+    with suppress(OSError):  # A sandbox that lacks this option only misses the savings.
+        set_process_option(ProcessOption.THP_DISABLE, 1)
 
 
 def use_one_arena() -> None:

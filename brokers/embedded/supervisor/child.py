@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import os
 import signal
 import subprocess
@@ -16,6 +15,7 @@ from typing import IO, Final, Protocol
 from brokers.embedded.engine.log_files import SUPERVISOR_PREFIX
 from brokers.embedded.engine.secret_files import SECRET_VARIABLES
 from brokers.embedded.supervisor.logs import LogFile
+from brokers.system.process_options import ProcessOption, set_process_option
 
 PROJECT_ROOT: Final = Path(__file__).resolve().parents[3]
 """The checkout or site-packages. Child processes run here, to import nothing from the user's directory."""
@@ -26,8 +26,6 @@ WITHOUT_CONSOLE_SECRETS: Final[Mapping[str, None]] = dict.fromkeys(
     - {name for name in SECRET_VARIABLES if name.startswith(_BROKER_SECRETS)}
 )
 """The ``ProcessSpec.env`` of the broker's processes."""
-
-_PR_SET_PDEATHSIG: Final = 1
 
 
 class Process(Protocol):
@@ -99,13 +97,11 @@ def python_command(*args: str) -> tuple[str, ...]:
 def terminate_with_parent(parent: int | None = None) -> Callable[[], None]:
     """Return a ``preexec_fn`` that makes the child receive SIGTERM if ``parent`` (default: this process) dies."""
     parent = parent or os.getpid()
-    prctl = ctypes.CDLL(None, use_errno=True).prctl
 
     def before_exec() -> None:
-        if prctl(_PR_SET_PDEATHSIG, signal.SIGTERM) != 0:
-            raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
+        set_process_option(ProcessOption.PDEATHSIG, signal.SIGTERM)
         if os.getppid() != parent:
-            # The parent died before prctl took effect.
+            # The parent died before the option took effect.
             os._exit(1)
 
     return before_exec

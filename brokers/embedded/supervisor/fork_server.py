@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import ctypes
 import gc
 import json
 import os
@@ -29,6 +28,7 @@ from msgspec import Struct, convert, structs
 
 from brokers.embedded.supervisor.child import Child, Process, ProcessSpec, execute, terminate_with_parent
 from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor, last_lines
+from brokers.system.process_options import ProcessOption, set_process_option
 
 FORK_TIMEOUT_S: Final = 10.0
 """Time limit for a fork, which normally takes milliseconds. The supervisor blocks meanwhile, as in ``Popen``."""
@@ -36,8 +36,6 @@ LOAD_TIMEOUT_S: Final = 180.0
 
 _MAX_MESSAGE_BYTES: Final = 65_536
 _POLL_INTERVAL_S: Final = 0.02
-_PR_SET_NAME: Final = 15
-_PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 class _Greeting(Struct):
@@ -146,16 +144,11 @@ class ForkServer:
 @contextmanager
 def _adopting_orphans() -> Iterator[None]:
     """Become the parent of orphaned descendants, but only briefly: unrelated ones would remain as zombies."""
-    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+    set_process_option(ProcessOption.CHILD_SUBREAPER, 1)
     try:
         yield
     finally:
-        _prctl(_PR_SET_CHILD_SUBREAPER, 0)
-
-
-def _prctl(option: int, argument: int | bytes) -> None:
-    if ctypes.CDLL(None, use_errno=True).prctl(option, argument, 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), f"prctl({option}) failed")
+        set_process_option(ProcessOption.CHILD_SUBREAPER, 0)
 
 
 def serve(details: Mapping[str, object], after_fork: Callable[[], None] = lambda: None) -> None:
@@ -230,7 +223,8 @@ def _become_child(supervisor: int, name: str, env: Mapping[str, str | None], out
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     os.setsid()
     terminate_with_parent(supervisor)()
-    _prctl(_PR_SET_NAME, name.encode())  # For ps and top: the command line remains the server's.
+    # For ps and top: the command line remains the server's.
+    set_process_option(ProcessOption.NAME, name.encode())
     for stream in (1, 2):
         os.dup2(output, stream)
     os.close(output)
