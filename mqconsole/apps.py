@@ -6,6 +6,7 @@ from django.apps import AppConfig
 from django.core import checks
 
 from brokers.system.allocator import limit_retained_memory
+from brokers.system.tls import disable_strict_flag_in_libraries
 from monitoring.broadcast import check_redis_authentication
 from mqconsole import data_directory
 
@@ -19,6 +20,7 @@ class ProjectConfig(AppConfig):
         # This app is the first in INSTALLED_APPS, so the others can use the secret key and write files.
         data_directory.prepare()
         limit_retained_memory()
+        disable_strict_flag_in_libraries()
         # Not in __init__.py, as Celery suggests: "mqconsole --help" and the package build must not import Celery.
         import_module("mqconsole.celery")
         checks.register(check_redis_authentication, checks.Tags.security, deploy=True)

@@ -17,6 +17,7 @@ from brokers.embedded.engine.node.resource_limits import ResourceLimits
 from brokers.embedded.engine.safe_log import RateLimit
 from brokers.embedded.engine.storage.catalog import LogSettings
 from brokers.system.allocator import limit_retained_memory, start_trimming
+from brokers.system.tls import disable_strict_flag_in_libraries
 
 
 def read_node_disk(home: Path) -> NodeDisk:
@@ -29,6 +30,7 @@ def read_node_disk(home: Path) -> NodeDisk:
 def main() -> int:
     limit_retained_memory()
     start_trimming()
+    disable_strict_flag_in_libraries()
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(create_formatter("archiver"))
     handler.addFilter(RateLimit())

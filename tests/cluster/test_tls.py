@@ -27,7 +27,7 @@ NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1")
 class Authority:
     """A certificate authority. ``issue(subject)`` returns the paths of a new certificate and its key."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, has_key_usage: bool = True) -> None:
         self._folder = folder
         folder.mkdir()
         self.cert = folder / "ca.pem"
@@ -39,8 +39,8 @@ class Authority:
             "-nodes",
             "-days",
             "2",
-            "-addext",
-            "keyUsage=critical,keyCertSign,cRLSign",  # Python requires it.
+            # The tests' Python clients require this extension.
+            *(("-addext", "keyUsage=critical,keyCertSign,cRLSign") if has_key_usage else ()),
             "-subj",
             "/CN=Test Authority",
             "-keyout",
