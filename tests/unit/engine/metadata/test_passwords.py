@@ -7,6 +7,7 @@ import pytest
 from brokers.embedded.engine.core.metadata.passwords import (
     DUMMY_HASH,
     SALT_BYTES,
+    SHA256,
     hash_password,
     verify_password,
 )
@@ -57,3 +58,9 @@ def test_non_utf8_password_is_verified() -> None:
 def test_invalid_hash_is_rejected_before_hashing(stored: str) -> None:
     with pytest.raises(ValueError, match="password hash"):
         verify_password("x", stored)
+
+
+def test_a_stored_hash_with_excess_padding_still_verifies() -> None:
+    stored = hash_password("secret", b"salt", SHA256)
+    assert verify_password("secret", f"{stored}=")
+    assert not verify_password("wrong", f"{stored}=")

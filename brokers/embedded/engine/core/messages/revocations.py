@@ -52,7 +52,8 @@ class _Command(Struct):
 
 
 def _hash(*parts: object) -> int:
-    digest = blake2b(repr(parts).encode(), digest_size=8).digest()
+    # Keys are stored, and ``repr`` would depend on the Unicode version of each node's Python.
+    digest = blake2b(ascii(parts).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") & ~STAMP_KEY_FLAG
 
 

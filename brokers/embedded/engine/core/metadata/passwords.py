@@ -42,6 +42,9 @@ def parse_hash(stored: str) -> PasswordVerifier:
 
 
 def _decode_base64(text: str) -> bytes:
+    # Release 1.0.0 stored hashes with padding after a complete group, which Python 3.11 accepted.
+    if len(unpadded := text.rstrip("=")) % 4 == 0:
+        text = unpadded
     try:
         return base64.b64decode(text, validate=True)
     except binascii.Error as error:
