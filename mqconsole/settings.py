@@ -18,6 +18,7 @@ from brokers.embedded.engine.config import DEFAULT_AMQP_PORT, check_home_format
 from brokers.system.environment import ConfigError, Environment
 from brokers.system.environment.variable import SMTP_PORTS
 from mqconsole import paths
+from mqconsole.mail import normalize_sender
 
 env = Environment(error=ImproperlyConfigured)
 
@@ -390,7 +391,7 @@ EMAIL_HOST_PASSWORD = unquote(_mail.password or "")
 EMAIL_USE_TLS = _mail.scheme == "smtp"
 EMAIL_USE_SSL = _mail.scheme == "smtps"
 EMAIL_TIMEOUT = 10  # seconds for each step of an SMTP session
-DEFAULT_FROM_EMAIL = env.MQ_EMAIL_FROM or f"mqconsole@{_host}"
+DEFAULT_FROM_EMAIL = normalize_sender(env.MQ_EMAIL_FROM) or f"mqconsole@{_host}"
 SERVER_EMAIL = DEFAULT_FROM_EMAIL
 
 # --- Logging ---

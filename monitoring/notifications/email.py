@@ -5,6 +5,7 @@ from __future__ import annotations
 import smtplib
 import ssl
 from collections.abc import Mapping
+from email.errors import MessageError
 from functools import cached_property
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -14,6 +15,7 @@ from django.core.exceptions import ValidationError
 from django.core.mail import EmailMultiAlternatives, get_connection
 from django.core.mail.backends.smtp import EmailBackend
 from django.core.validators import validate_email
+from django.utils.encoding import punycode
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
@@ -72,7 +74,7 @@ def send(settings: ChannelSettings, message: AlertMessage) -> str:
     if django_settings.EMAIL_BACKEND == SMTP_BACKEND and not django_settings.EMAIL_HOST:
         raise DeliveryError(_("no mail server is configured; set MQ_SMTP_URL"))
     backend = _RefusalTrackingBackend() if django_settings.EMAIL_BACKEND == SMTP_BACKEND else get_connection()
-    host = urlsplit(django_settings.MQ_BASE_URL).hostname or "localhost"
+    host = punycode(urlsplit(django_settings.MQ_BASE_URL).hostname or "localhost")
     headers = {
         "Message-ID": f"<{message.key}@{host}>",
         "Auto-Submitted": "auto-generated",
@@ -80,8 +82,10 @@ def send(settings: ChannelSettings, message: AlertMessage) -> str:
     }
     if message.thread_id:
         headers["References"] = headers["In-Reply-To"] = f"<{message.thread_id}@{host}>"
+    # The subject has names that clients choose. Python decodes encoded words (RFC 2047) in it, which can fail.
+    subject = message.subject.replace("=?", "= ?")
     mail = EmailMultiAlternatives(
-        message.subject, message.text, to=list(settings.to), headers=headers, connection=backend
+        subject, message.text, to=list(settings.to), headers=headers, connection=backend
     )
     mail.attach_alternative(message.html, "text/html")
     try:
@@ -95,7 +99,7 @@ def send(settings: ChannelSettings, message: AlertMessage) -> str:
         raise DeliveryError(
             f"refused: {_format_refused(error.recipients)}", is_permanent=min(codes, default=0) >= 500
         ) from error
-    except (smtplib.SMTPException, OSError, ValueError) as error:
+    except (smtplib.SMTPException, OSError, ValueError, MessageError) as error:
         raise DeliveryError(f"cannot send through the mail server: {error!s:.200}") from error
     refused = backend.refused if isinstance(backend, _RefusalTrackingBackend) else {}
     count = len(settings.to) - len(refused)

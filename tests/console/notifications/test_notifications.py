@@ -8,6 +8,7 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from datetime import timedelta
+from email.headerregistry import Address
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,7 @@ from monitoring.notifications.email import SMTP_BACKEND
 from monitoring.notifications.message import DeliveryError
 from monitoring.notifications.outbox import enqueue_due_escalations
 from monitoring.tasks import delete_expired_records
+from mqconsole.mail import normalize_sender
 from tests.console.notification_factories import (
     SECRET,
     create_email_channel,
@@ -324,6 +326,35 @@ def test_email_is_retried_after_rejection_or_missing_configuration(mailbox: Mail
     make_waiting_due()
     assert sender.deliver_due() == 1
     assert len(mailbox.messages) == 1
+
+
+@pytest.mark.parametrize(
+    ("configured", "name"),
+    [
+        ("mq@example.com", ""),
+        ("<mq@example.com>", ""),
+        ("Acme Inc. <mq@example.com>", "Acme Inc."),
+        ('"Acme, Inc." <mq@example.com>', "Acme, Inc."),
+        ("[prod] Bücher <mq@example.com>", "[prod] Bücher"),
+    ],
+)
+def test_email_has_the_configured_sender(mailbox: Mailbox, settings: Any, configured: str, name: str) -> None:
+    settings.DEFAULT_FROM_EMAIL = normalize_sender(configured)
+    create_email_channel("ops@example.com")
+    outbox.enqueue([fire_alert()])
+    assert sender.deliver_due() == 1
+    (address,) = mailbox.messages[0]["From"].addresses
+    assert address == Address(name, "mq", "example.com")
+
+
+def test_email_is_sent_despite_an_encoded_word_and_an_international_host(
+    mailbox: Mailbox, settings: Any
+) -> None:
+    settings.MQ_BASE_URL = "https://bücher.example"
+    create_email_channel("ops@example.com")
+    outbox.enqueue([fire_alert("=?unicode_escape?q?\\ud800?=")])
+    assert sender.deliver_due() == 1
+    assert "unicode_escape" in mailbox.messages[0]["Subject"]
 
 
 def test_rejected_recipient_is_logged_and_the_others_get_one_email(mailbox: Mailbox) -> None:
