@@ -23,19 +23,25 @@ from django.conf import settings
 
 from brokers.system.network import safe_http
 from brokers.system.secret_url import SecretUrl
+from brokers.system.tls import disable_strict_flag_in_libraries
 
-ALLOWED_SERVICES: Final = frozenset(
+FIXED_HOST_SERVICES: Final = frozenset(
     {
-        # Services with fixed hosts.
-        "46elks", "bulksms", "chime", "clicksend", "dingtalk", "discord", "feishu", "flock", "gchat", "ifttt",
+        "46elks", "bulksms", "clicksend", "dingtalk", "discord", "feishu", "flock", "gchat", "ifttt",
         "jira", "join", "lark", "line", "msgbird", "opsgenie", "pagerduty", "pagertree", "pbul", "plivo", "pover",
         "prowl", "psafers", "pushplus", "ringc", "schan", "signl4", "sinch", "slack", "spike", "splunk", "tgram",
         "threema", "twilio", "twist", "victorops", "vonage", "webex", "wecombot", "whatsapp", "wxteams", "zulip",
-        # Services whose host is in the URL. All use TLS.
+    }
+)  # fmt: skip
+"""Services with fixed hosts. In place of a host, their URLs have a token or an ID, which can be numeric."""
+CUSTOM_HOST_SERVICES: Final = frozenset(
+    {
         "barks", "gotifys", "matrixs", "mmosts", "nctalks", "ntfys", "rockets", "signals", "synologys", "workflow",
         "workflows",
     }
 )  # fmt: skip
+"""Services whose host is in the URL. All use TLS."""
+ALLOWED_SERVICES: Final = FIXED_HOST_SERVICES | CUSTOM_HOST_SERVICES
 FORBIDDEN_OPTIONS: Final = frozenset(
     {
         "attach", "cto", "e2ee", "file_url", "filename", "format", "optional", "overflow", "redirect", "retry",
@@ -82,6 +88,7 @@ def main() -> None:
     """Handle one request from stdin."""
     request = msgspec.convert(json.load(sys.stdin), ChatRequest)
     settings.configure(MQ_OUTGOING_ALLOWED=list(request.allowed))
+    disable_strict_flag_in_libraries()
     json.dump(asdict(handle_request(request)), sys.stdout)
 
 
@@ -150,8 +157,8 @@ def find_service(url: str, services: frozenset[str], allowlist: safe_http.Allowl
     schemes = None if plugin is None else _schemes(plugin)
     if plugin is None or schemes is None or schemes.isdisjoint(services):
         raise ChatUrlRejected("The URL is not a valid Apprise URL for a supported service.")
-    if scheme == "https":
-        # A native URL copied from the service, which Apprise has recognized.
+    if scheme == "https" or scheme in FIXED_HOST_SERVICES:
+        # An https URL was copied from the service, and Apprise has recognized it.
         return plugin
     host = urlsplit(url).hostname or ""
     if re.fullmatch(r"[0-9.]+|\[?[0-9a-fA-F:]*:[0-9a-fA-F:.]*\]?", host) or host == "localhost":

@@ -14,6 +14,7 @@ from email.utils import format_datetime
 from typing import Any
 
 import pytest
+from apprise.plugins import N_MGR
 
 from monitoring.notifications import chat, chat_process, message, webhook
 from monitoring.notifications.channel_settings import ChannelSettings
@@ -190,12 +191,19 @@ SLACK = "slack://TAAAAAAAA/BAAAAAAAA/CCCCCCCCCCCCCCCCCCCCCCCC"
         SLACK,
         "https://hooks.slack.com/services/TAAAAAAAA/BAAAAAAAA/CCCCCCCCCCCCCCCCCCCCCCCC",
         "tgram://123456789:abcdefg_hijklmnop/12315544/",
+        "tgram://7123456789:abcdefg_hijklmnop/12315544/",
+        f"discord://417429632418316298/{'a' * 68}",
+        f"twilio://AC{'0' * 32}:{'a' * 32}@15551234567/15557654321",
         "https://discord.com/api/webhooks/417429632418316298/JHZ7lQml277CDHmQKMHI8qBe7bk2ZwO5UKjCiOAF7711o33MyqU344Qpgv7YTpadV_js",
         "ntfys://ntfy.example.com/topic",
     ],
 )
 def test_allowed_services_are_accepted(url: str) -> None:
     assert chat_process.find_service(url, chat_process.ALLOWED_SERVICES) is not None
+
+
+def test_apprise_has_every_allowed_service() -> None:
+    assert [scheme for scheme in sorted(chat_process.ALLOWED_SERVICES) if scheme not in N_MGR] == []
 
 
 @pytest.mark.parametrize("prefix", ["?", "?a=1;", "?a=1#&", "#?"])
