@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
 
 from brokers.backup_storage.errors import BackupError
@@ -13,6 +12,7 @@ from brokers.backup_storage.selection import Selection
 from brokers.backup_storage.store import Store
 from brokers.domain.content import Definitions
 from brokers.domain.entries import MessageBlock
+from brokers.text.json_input import load_json
 from brokers.text.translatable import gettext as _
 
 
@@ -36,7 +36,7 @@ class BackupReader:
     def definitions(self) -> Definitions:
         raw = self._get(self.manifest.definitions)
         try:
-            definitions = json.loads(raw)
+            definitions = load_json(raw)
         except ValueError as error:
             raise BackupError(
                 _("the definitions in backup %(name)s are corrupt: %(error)s")

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from brokers.backup_storage.errors import BackupError, KeyMismatch
 from brokers.backup_storage.keys import Keys
+from brokers.text.json_input import load_json
 from brokers.text.translatable import gettext as _
 
 MAX_UNVERIFIED_BYTES: Final = 1 << 20
@@ -27,7 +28,7 @@ def canonical_json(content: Mapping[str, Any]) -> bytes:
 def sign_document(content: Mapping[str, Any], keys: Keys, payload_key: str) -> bytes:
     """Return a JSON envelope with the key ID, the signature, and ``content`` under ``payload_key``."""
     body = canonical_json(content)
-    return json.dumps({"key": keys.id, "signature": keys.sign(body), payload_key: json.loads(body)}).encode()
+    return json.dumps({"key": keys.id, "signature": keys.sign(body), payload_key: load_json(body)}).encode()
 
 
 def describe_key_mismatch(subject: str, key_id: str, keys: Keys) -> str:
@@ -85,7 +86,7 @@ def verify_document[T](
     if len(raw) > MAX_UNVERIFIED_BYTES:
         _verify_unparsed(raw, keys, description, parent_description)
     try:
-        envelope = json.loads(raw)
+        envelope = load_json(raw)
         key = envelope["key"]
         signature = envelope["signature"]
         content = envelope[payload_key]

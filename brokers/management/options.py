@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import sys
 from argparse import SUPPRESS, ArgumentParser, ArgumentTypeError, BooleanOptionalAction
@@ -19,6 +18,7 @@ from pydantic.fields import FieldInfo
 from brokers.framework.operations.parameters import Parameters
 from brokers.framework.operations.selection import UnixTime
 from brokers.management.handlers import DEST_PREFIX, Options
+from brokers.text.json_input import load_json
 
 
 def add_parameter_options(
@@ -168,7 +168,7 @@ def parse_time(text: str) -> float:
 
 def _parse_json(text: str) -> object:
     try:
-        return json.loads(text)
+        return load_json(text)
     except ValueError as error:
         raise ArgumentTypeError(f"not valid JSON: {error}") from None
 

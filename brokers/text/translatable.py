@@ -25,6 +25,7 @@ from django.utils.html import escape
 from django.utils.safestring import SafeString
 
 from brokers.text import naming
+from brokers.text.json_input import load_json
 
 SOURCE_SEPARATOR: Final = "\ufdd1"
 """Separates stored English text from its message ID and arguments. Ordinary text never has this noncharacter."""
@@ -155,9 +156,7 @@ def deserialize(text: str) -> str:
     english, mark, source = text.rpartition(SOURCE_SEPARATOR)
     if not mark:
         return text
-    return (
-        Text(english, naming.map_strings(json.loads(source), naming.unescape_stored)) if source else english
-    )
+    return Text(english, naming.map_strings(load_json(source), naming.unescape_stored)) if source else english
 
 
 def _from_source(source: Any) -> Text:

@@ -12,6 +12,7 @@ import msgspec
 from django.db import transaction
 
 from brokers.domain.types import QueueKey
+from brokers.text.json_input import load_json
 from monitoring.flows.flow import Flow
 from monitoring.flows.inlets import Inlet
 from monitoring.flows.memory import Memory
@@ -78,7 +79,7 @@ def _encode(value: object) -> bytes:
 
 def _decode[T](data: bytes | memoryview, value_type: type[T]) -> T | None:
     try:
-        return msgspec.convert(json.loads(zlib.decompress(data)), value_type, str_keys=True) if data else None
+        return msgspec.convert(load_json(zlib.decompress(data)), value_type, str_keys=True) if data else None
     except (zlib.error, ValueError, msgspec.ValidationError) as error:
         logger.warning(
             "Ignoring the stored state of the flows, which another release may have written: %s", error

@@ -14,6 +14,7 @@ from django.conf import settings as django_settings
 from django.utils.translation import gettext as _
 
 from brokers.system.secret_url import SecretUrl
+from brokers.text.json_input import load_json
 from monitoring.models import AllowedAddress
 from monitoring.notifications.channel_settings import ChannelSettings
 from monitoring.notifications.chat_process import ChatMessage, ChatRequest, ChatResponse
@@ -77,7 +78,7 @@ def _run_subprocess(url: str, message: ChatMessage | None = None) -> ChatRespons
             timeout=SUBPROCESS_TIMEOUT_S,
             check=True,
         )
-        return msgspec.convert(json.loads(process.stdout), ChatResponse)
+        return msgspec.convert(load_json(process.stdout), ChatResponse)
     except subprocess.TimeoutExpired as error:
         raise DeliveryError(_("no response within %d seconds") % SUBPROCESS_TIMEOUT_S) from error
     except subprocess.CalledProcessError as error:

@@ -10,6 +10,7 @@ from array import array
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
+from brokers.text.json_input import load_json
 from monitoring.timeseries.block_builder import AGE_METRICS, from_stored
 from monitoring.timeseries.metric import BY_CODE, METRICS
 
@@ -84,7 +85,7 @@ def pack_names(names: Iterable[str]) -> bytes:
 
 def unpack_names(data: Packed) -> list[str]:
     """Decode subject names from compressed JSON."""
-    return list(json.loads(zlib.decompress(data))) if data else []
+    return list(load_json(zlib.decompress(data))) if data else []
 
 
 def pack(columns: Mapping[str, array[float]]) -> bytes:

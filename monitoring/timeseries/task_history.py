@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from brokers.features.celery_tasks.statistics import HISTORY_BUCKET_S, MAX_TASK_NAMES, Bucket, TaskCounts
+from brokers.text.json_input import load_json
 from brokers.text.naming import escape_for_storage, unescape_stored
 from monitoring.models.series import Block, Collection, Series
 from monitoring.timeseries.block import Grid, decode, encode
@@ -56,7 +57,7 @@ def _name_series(vhost: str, key: TaskKey) -> str:
 
 
 def _parse_series_name(name: str) -> TaskKey:
-    queue, task = json.loads(name[name.index("[") :])
+    queue, task = load_json(name[name.index("[") :])
     return TaskKey(unescape_stored(queue), task)
 
 

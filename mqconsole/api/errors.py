@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -15,6 +14,7 @@ from pydantic import Field
 
 from brokers.domain.errors import ClusterError, ClusterUnavailable, NotFound, TemporarilyUnavailable
 from brokers.framework.permissions.authorization import AccessDenied
+from brokers.text.json_input import load_json
 from mqconsole.accounts.throttle import MINUTE_S
 from mqconsole.api.base import BEARER_CHALLENGE, ApiError, ResponseSchema
 
@@ -50,7 +50,7 @@ class JsonObjectParser(Parser):
         if len(request.body) > MAX_BODY_BYTES:
             raise _too_large()
         try:
-            data = json.loads(request.body)
+            data = load_json(request.body)
             _check_storable(data)
         except (ValueError, RecursionError) as error:
             raise ApiError(

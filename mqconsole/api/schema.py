@@ -13,6 +13,7 @@ from django.views.decorators.http import require_safe
 from ninja.responses import NinjaJSONEncoder
 from pydantic.json_schema import models_json_schema
 
+from brokers.text.json_input import load_json
 from mqconsole.api.errors import ErrorResponse
 from mqconsole.api.operations import OperationRequest, documented_request_models
 from mqconsole.api.root import api
@@ -32,7 +33,7 @@ def openapi_schema() -> dict[str, Any]:
         document["servers"] = [{"url": f"{get_script_prefix()}api/v1"}]
         _add_operation_requests(document)
         _add_error_responses(document)
-        plain: dict[str, Any] = json.loads(json.dumps(document, cls=NinjaJSONEncoder))
+        plain: dict[str, Any] = load_json(json.dumps(document, cls=NinjaJSONEncoder))
     return plain
 
 

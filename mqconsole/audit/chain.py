@@ -25,6 +25,7 @@ from django.utils import timezone
 
 from brokers.models import Operation
 from brokers.system.trace_context import request_id
+from brokers.text.json_input import load_json
 from mqconsole.audit.context import Actor, current_actor
 from mqconsole.audit.models import Event, Head
 from mqconsole.telemetry.logs import escape_field
@@ -260,7 +261,7 @@ def read_heads(path: Path, verification: Verification | None = None) -> Iterator
         return
     for number, line in enumerate(lines, 1):
         try:
-            entry = json.loads(line)
+            entry = load_json(line)
             yield int(entry["seq"]), str(entry["digest"])
         except ValueError, KeyError, TypeError:
             if verification is not None:

@@ -9,6 +9,8 @@ from typing import Any, ClassVar, NoReturn
 
 from django.db import models
 
+from brokers.text.json_input import load_json
+
 
 class Event(models.Model):
     """An audited action. Events are append-only."""
@@ -53,7 +55,7 @@ class Event(models.Model):
 
     @property
     def parsed_details(self) -> dict[str, Any]:
-        details: dict[str, Any] = json.loads(self.details)
+        details: dict[str, Any] = load_json(self.details)
         return details
 
     def as_dict(self) -> dict[str, Any]:

@@ -22,6 +22,8 @@ from typing import Any, Final, get_args, get_origin
 import msgspec
 from msgspec.structs import FieldInfo
 
+from brokers.text.json_input import check_json_depth, load_json
+
 MAX_JSON_DEPTH: Final = 64
 """RabbitMQ lets a policymaker store values that are too deep for Python's recursion limit."""
 _JSON_TOKEN: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?|[][{}]', re.DOTALL)
@@ -51,6 +53,7 @@ class Mismatch(ValueError):
 
 def decode[T](body: bytes, kind: type[T]) -> T:
     """Decode JSON as ``kind``. Raises ``ValueError``, such as ``Mismatch``, or ``RecursionError``."""
+    check_json_depth(body)
     try:
         return msgspec.json.decode(body, type=kind)
     except msgspec.ValidationError:
@@ -166,5 +169,5 @@ def prune_json(text: bytes) -> bytes:
 
 def sanitize_json(text: bytes) -> bytes:
     """Prune JSON, and replace the characters that are not valid UTF-8. Raises ``ValueError``."""
-    document = json.loads(prune_json(text).decode(errors="replace"), parse_constant=lambda _name: None)
+    document = load_json(prune_json(text).decode(errors="replace"), parse_constant=lambda _name: None)
     return json.dumps(document, ensure_ascii=False).encode(errors="replace")

@@ -22,6 +22,7 @@ from brokers.adapters.interfaces.shovels import LinkKey
 from brokers.domain.definition_items import Row
 from brokers.domain.errors import RequestRejected
 from brokers.embedded.engine.core.links.uri import list_uris, map_uris
+from brokers.text.json_input import load_json
 from brokers.text.translatable import gettext as _
 
 PAUSED_HOST: Final = "paused.invalid"
@@ -64,7 +65,7 @@ class LinkPauses:
         marker = original[1]
         resumed: dict[str, Any] = map_uris(value, _remove_marker)
         resumed.pop(_DELAY_KEY, None)
-        resumed |= {_DELAY_KEY: json.loads(marker["delay"])} if marker["delay"] else {}
+        resumed |= {_DELAY_KEY: load_json(marker["delay"])} if marker["delay"] else {}
         resumed |= {_PROTOCOL_KEY: "local"} if marker["local"] else {}
         signature = self._sign(key, resumed)
         # The second test rejects edits that leave the same original, but let the link run.

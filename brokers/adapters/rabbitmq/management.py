@@ -22,6 +22,7 @@ from brokers.domain.errors import ClusterUnavailable, NotFound, OutcomeUnknown, 
 from brokers.domain.runners import current_runner
 from brokers.system.network import safe_http
 from brokers.text.client_data import redact_client_data
+from brokers.text.json_input import load_json
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import join_texts
 
@@ -262,7 +263,7 @@ def _check_response(response: safe_http.Response) -> safe_http.Response:
 def _error_reason(body: bytes) -> str:
     """Return the sanitized reason of a RabbitMQ error response, or an empty string for any other body."""
     try:
-        document = json.loads(body[:10_000])
+        document = load_json(body[:10_000])
     except ValueError, RecursionError:
         return ""
     reason = document.get("reason") if isinstance(document, dict) and "error" in document else None

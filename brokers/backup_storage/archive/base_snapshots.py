@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 
 import msgspec
@@ -14,6 +13,7 @@ from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.manifest import File
 from brokers.backup_storage.parts import decode_blocks, get_file
 from brokers.domain.entries import MessageBlock, QueueState
+from brokers.text.json_input import load_json
 
 
 class BaseSnapshotReader:
@@ -29,7 +29,7 @@ class BaseSnapshotReader:
         self._archive = archive
         self._encrypted = encrypted
         try:
-            listing = json.loads(self._get(base.listing))
+            listing = load_json(self._get(base.listing))
             self._state = msgspec.convert(listing["state"], File)
             self._parts = msgspec.convert(listing["parts"], list[File])
         except (ValueError, KeyError, TypeError) as error:

@@ -32,6 +32,7 @@ from brokers.backup_storage.errors import BackupError, KeyMismatch, StoreFailed
 from brokers.backup_storage.keys import Keys
 from brokers.backup_storage.parts import get_file, put_file
 from brokers.system import clock
+from brokers.text.json_input import load_json
 from brokers.text.translatable import gettext as _
 
 logger = logging.getLogger(__name__)
@@ -297,7 +298,7 @@ def read_initial_logs(store: ArchiveStore, keys: Keys, segment: ArchiveSegment) 
     """Return the state of all archived queues at the start of a manifest segment. Raises BackupError."""
     raw = get_file(store, keys, segment.archive, segment.carry, encrypted=segment.encrypted)
     try:
-        return msgspec.convert(json.loads(raw), ArchivedLogs, str_keys=True)
+        return msgspec.convert(load_json(raw), ArchivedLogs, str_keys=True)
     except ValueError as error:
         raise BackupError(
             f"cannot parse {segment.carry.path} of archive {segment.archive}: {error}"

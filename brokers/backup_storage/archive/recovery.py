@@ -6,7 +6,6 @@ and never cached, so memory use does not grow with the queue length.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -41,6 +40,7 @@ from brokers.domain.entries import (
     QueueState,
     extend_checksum,
 )
+from brokers.text.json_input import load_json
 from brokers.text.translatable import gettext as _
 
 
@@ -151,7 +151,7 @@ class ArchiveReader:
             raise BackupError(f"archive {self.name} has no definitions at that point in time")
         raw = get_file(self._store, self._keys, self.name, file, encrypted=self.encrypted)
         try:
-            definitions = json.loads(raw)
+            definitions = load_json(raw)
         except ValueError as error:
             raise BackupError(f"{file.path} of archive {self.name} is corrupt: {error}") from error
         if not isinstance(definitions, dict):

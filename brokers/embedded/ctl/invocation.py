@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import socket
 import time
@@ -30,6 +29,7 @@ from brokers.embedded.engine.control.protocol import ControlError
 from brokers.embedded.engine.hosts import is_same_host
 from brokers.embedded.http_api.node_names import NodeNames
 from brokers.system.environment import env
+from brokers.text.json_input import load_json
 
 Row = dict[str, Any]
 
@@ -291,7 +291,7 @@ def _find_member(config: ClusterConfig, name: str) -> NodeConfig | None:
 def parse_json_object(text: str | bytes, code: ExitCode = ExitCode.UNAVAILABLE) -> Row:
     """Parse a JSON object that the user provided. Raise ``CommandError`` with ``code`` if it is invalid."""
     try:
-        document = json.loads(text)
+        document = load_json(text)
     except ValueError as error:
         raise failure(code, f"Could not parse JSON document: {error}") from error
     if not isinstance(document, dict):

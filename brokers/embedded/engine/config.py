@@ -30,6 +30,7 @@ from brokers.system.directories import create_directory
 from brokers.system.environment import MAX_NODES, env
 from brokers.system.environment import ConfigError as ConfigError
 from brokers.system.files import locked, write_atomically
+from brokers.text.json_input import load_json
 
 DEFAULT_NODES = 3
 DEFAULT_AMQP_PORT = 5672
@@ -318,7 +319,7 @@ class ClusterConfig:
         home = home.absolute()
         path = cls.path(home)
         try:
-            data = json.loads(path.read_text(encoding="utf-8"))
+            data = load_json(path.read_text(encoding="utf-8"))
         except FileNotFoundError:
             raise ConfigError(f"there is no cluster in {home}: {path} does not exist") from None
         except (OSError, ValueError) as error:
@@ -438,7 +439,7 @@ class ClusterConfig:
         with _cluster_file_lock(self.home):
             format_ = self.format
             if (path := self.path(self.home)).exists():
-                format_ = json.loads(path.read_bytes()).get("format", format_)
+                format_ = load_json(path.read_bytes()).get("format", format_)
             content = ClusterFile(
                 format=format_,
                 cluster_id=self.cluster_id,
@@ -455,7 +456,7 @@ class ClusterConfig:
     def record_format(self, format_: int) -> None:
         """Durably raise the format in cluster.json, so that older releases refuse this machine's data."""
         with _cluster_file_lock(self.home):
-            content = json.loads(self.path(self.home).read_bytes())  # Unparsed, to keep unknown fields.
+            content = load_json(self.path(self.home).read_bytes())  # Unparsed, to keep unknown fields.
             if content["format"] < format_:
                 _write_cluster_file(self.home, content | {"format": format_})
 
@@ -575,7 +576,7 @@ class ClusterConfig:
 def check_home_format(home: Path) -> None:
     """Raise ``ConfigError`` if ``home`` holds a cluster in an unsupported format. Call this before any write."""
     try:
-        data = json.loads(ClusterConfig.path(home).read_bytes())
+        data = load_json(ClusterConfig.path(home).read_bytes())
     except OSError, ValueError:
         return  # There is no cluster yet, or ``ClusterConfig.load`` reports the damaged file.
     _check_format(home, data)

@@ -14,6 +14,7 @@ from typing import Final, Self
 import msgspec
 
 from brokers.system.files import write_atomically
+from brokers.text.json_input import load_json
 
 EXPIRING_KEYS_FORMAT: Final = 18
 """The cluster format from which ``attach`` issues keys that expire, and a password that needs such a key."""
@@ -63,7 +64,7 @@ class Rotation:
     def load(cls, folder: Path, credential: Credential) -> Self | None:
         """Return None if no rotation is in progress. Raises OSError, ValueError or TypeError for a damaged file."""
         try:
-            return msgspec.convert(json.loads(cls.path(folder, credential).read_bytes()), cls)
+            return msgspec.convert(load_json(cls.path(folder, credential).read_bytes()), cls)
         except FileNotFoundError:
             return None
 

@@ -5,7 +5,6 @@ All functions block, so a node calls them in a thread.
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import re
@@ -20,6 +19,7 @@ import msgspec
 
 from brokers.embedded.engine.control.log_rows import LEVELS, LogEntry, LogQuery, NodeExit, NodeLog
 from brokers.embedded.engine.safe_log import escape, shorten
+from brokers.text.json_input import load_json
 
 MAX_ROTATED_FILES: Final = 2
 """Rotated files kept in addition to the current one. ``name.log.1`` is the newest."""
@@ -62,7 +62,7 @@ class RunRecord:
     def load(cls, home: Path, node: str) -> Self:
         """Read the record. A missing or damaged one is empty: it must not keep a node from starting."""
         try:
-            return msgspec.convert(json.loads(cls.path(home, node).read_bytes()), cls)
+            return msgspec.convert(load_json(cls.path(home, node).read_bytes()), cls)
         except FileNotFoundError:
             return cls()
         except (OSError, ValueError) as error:
@@ -179,7 +179,7 @@ def _json_fields(line: str) -> dict[str, str] | None:
     if not line.startswith('{"time": '):
         return None
     try:
-        return {name: value for name, value in json.loads(line).items() if isinstance(value, str)}
+        return {name: value for name, value in load_json(line).items() if isinstance(value, str)}
     except ValueError, RecursionError:
         return None
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from brokers.embedded.engine.control import api
 from brokers.embedded.http_api.errors import bad_request, missing_resource, not_found
 from brokers.embedded.http_api.gateway import Gateway
+from brokers.text.json_input import load_json
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -95,7 +95,7 @@ class Request:
             raise bad_request(f"The body has too many JSON values; use at most {max_values}")
         try:
             text = body.decode("utf-8-sig", "surrogatepass")  # The count would be wrong for UTF-16.
-            document = json.loads(text, parse_float=_parse_finite, parse_constant=_parse_finite)
+            document = load_json(text, parse_float=_parse_finite, parse_constant=_parse_finite)
         except ValueError, RecursionError:
             raise bad_request("not_json") from None
         if not isinstance(document, dict):

@@ -36,6 +36,7 @@ from brokers.embedded.supervisor.discovery import Discovery, in_daemon_thread
 from brokers.embedded.supervisor.home import HomeError
 from brokers.system.environment import env
 from brokers.system.files import remove_durably, write_atomically
+from brokers.text.json_input import load_json
 
 MIN_POLL_INTERVAL_S: Final = 0.1
 MAX_POLL_INTERVAL_S: Final = 1.0
@@ -209,7 +210,7 @@ class Application:
         """Load this machine's key and the cluster formation plan it agreed to, unless its host or ports changed."""
         path = self._folder / _STATE_FILE
         try:
-            stored = parse_answer(json.loads(path.read_bytes())) if path.exists() else None
+            stored = parse_answer(load_json(path.read_bytes())) if path.exists() else None
         except (OSError, ValueError, ControlError) as error:
             raise ConfigError(f"{path} cannot be read: {error}; delete it") from error
         if isinstance(stored, EmptyMachine) and stored.machine == self._as_applicant():

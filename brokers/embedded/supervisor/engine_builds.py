@@ -24,6 +24,7 @@ from typing import Final
 
 from brokers.embedded.supervisor.child import PROJECT_ROOT
 from brokers.system.environment import ConfigError
+from brokers.text.json_input import load_json
 
 COMPILER_SCRIPT: Final = "compile_engine.py"
 TOOLS_LOCK: Final = "requirements/compile.lock"
@@ -130,7 +131,7 @@ def _compute_checksum(path: Path) -> int:
 
 def _is_intact(build: Path) -> bool:
     try:
-        checksums: dict[str, int] = json.loads((build / CHECKSUMS_FILE).read_bytes())
+        checksums: dict[str, int] = load_json((build / CHECKSUMS_FILE).read_bytes())
         return all(_compute_checksum(build / name) == crc for name, crc in checksums.items())
     except OSError, ValueError:
         return False

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import asyncio
 import getpass
-import json
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -50,6 +49,7 @@ from brokers.embedded.engine.node.cluster.survivors import (
 from brokers.embedded.supervisor.home import HomeLock, terminate_orphaned_nodes
 from brokers.embedded.supervisor.nodes import node_process_spec
 from brokers.embedded.supervisor.supervisor import Supervisor
+from brokers.text.json_input import load_json
 
 STEP_TIMEOUT_S: Final = 180.0
 """Time limit per node and step. With 10,000 queues, a node takes about one minute to start."""
@@ -97,7 +97,7 @@ def site_reports(home: Path) -> list[dict[str, Any]]:
 
 def _load_reports(home: Path, kind: str) -> list[dict[str, Any]]:
     return [
-        json.loads(path.read_bytes()) for path in sorted(ClusterConfig.reports_dir(home, kind).glob("*.json"))
+        load_json(path.read_bytes()) for path in sorted(ClusterConfig.reports_dir(home, kind).glob("*.json"))
     ]
 
 

@@ -29,6 +29,7 @@ from msgspec import Struct, convert, structs
 from brokers.embedded.supervisor.child import Child, Process, ProcessSpec, execute, terminate_with_parent
 from brokers.embedded.supervisor.supervisor import StartFailed, Supervisor, last_lines
 from brokers.system.process_options import ProcessOption, set_process_option
+from brokers.text.json_input import load_json
 
 FORK_TIMEOUT_S: Final = 10.0
 """Time limit for a fork, which normally takes milliseconds. The supervisor blocks meanwhile, as in ``Popen``."""
@@ -136,7 +137,7 @@ class ForkServer:
         """Return the server's greeting, or None if it is not ready. After a restart, it must send another one."""
         with suppress(BlockingIOError):
             while True:
-                self._greeting = convert(json.loads(self._socket.recv(_MAX_MESSAGE_BYTES)), _Greeting)
+                self._greeting = convert(load_json(self._socket.recv(_MAX_MESSAGE_BYTES)), _Greeting)
         pid = None if self._child is None else self._child.pid
         return self._greeting if self._greeting is not None and self._greeting.pid == pid else None
 
@@ -172,7 +173,7 @@ def serve(details: Mapping[str, object], after_fork: Callable[[], None] = lambda
                 break
             for descriptor in descriptors:
                 os.close(descriptor)
-    request = convert(json.loads(message), _ForkRequest)
+    request = convert(load_json(message), _ForkRequest)
     _become_child(supervisor, request.name, request.env, *descriptors)
     with _exiting_without_teardown():
         after_fork()

@@ -16,6 +16,7 @@ from brokers.backup_storage.store import Store
 from brokers.domain.definition_items import PRODUCT_NAME, SECTIONS, for_backup, is_own_export, is_section
 from brokers.features.backups.discovery import import_backup
 from brokers.models import Backup, Cluster
+from brokers.text.json_input import load_json
 from brokers.text.translatable import gettext as _
 
 MAX_FILE_BYTES: Final = 64 << 20
@@ -38,7 +39,7 @@ SCHEMA: Final = {
 def import_definitions(cluster: Cluster, raw: bytes) -> Backup:
     """Store the JSON ``raw`` as a backup of ``cluster``. Raises BackupError if it is invalid."""
     try:
-        document = json.loads(raw) if len(raw) <= MAX_FILE_BYTES else None
+        document = load_json(raw) if len(raw) <= MAX_FILE_BYTES else None
     except ValueError, RecursionError:
         document = None
     sections = {}

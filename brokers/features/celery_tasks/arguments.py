@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from dataclasses import dataclass
 from typing import Final
@@ -12,6 +11,7 @@ from celery.utils.saferepr import saferepr
 from brokers.features.celery_tasks.messages import TaskMessage
 from brokers.features.dead_letters.tasks import MAX_REPR_CHARS
 from brokers.text.bodies.bounded_json import format_json
+from brokers.text.json_input import load_json
 
 MAX_LINE_CHARS: Final = 80
 _SEQUENCE_MARKS: Final = str.maketrans("", "", "()[], ")
@@ -57,7 +57,7 @@ def _format(value: object) -> str:
 
 def _decode(message: TaskMessage) -> tuple[object, object] | None:
     try:
-        body = json.loads(message.row["payload"])
+        body = load_json(message.row["payload"])
     except ValueError, RecursionError:
         return None
     match body:

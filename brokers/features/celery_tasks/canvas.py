@@ -5,12 +5,12 @@ Celery embeds their signatures in the body. It is untrusted, and is read only if
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from brokers.features.celery_tasks.messages import TaskMessage
+from brokers.text.json_input import load_json
 
 CHORD_UNLOCK: Final = "celery.chord_unlock"
 """The task that polls a chord's header, if the result backend cannot count its members."""
@@ -107,7 +107,7 @@ def read_canvas(message: TaskMessage) -> Canvas:
     name = read_text(headers, "task") or message.task.name
     slot = _read_slot(headers, "group")
     try:
-        match json.loads(message.row["payload"]):
+        match load_json(message.row["payload"]):
             case [[str(group_id), *_], _, _] if name == CHORD_UNLOCK:
                 return Canvas(Call(name, message.task_id), polled_group_id=group_id)
             case [_, _, dict(embedded)]:

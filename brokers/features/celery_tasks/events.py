@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import re
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta, Struct
 
+from brokers.text.json_input import load_json
 from brokers.text.naming import replace_unprintable
 
 EVENT_EXCHANGE: Final = "celeryev"
@@ -82,7 +82,7 @@ def decode_events(content_type: str | None, body: bytes) -> DecodedEvents:
     if content_type != "application/json" or len(body) > MAX_MESSAGE_BYTES:
         return DecodedEvents([], 1)
     try:
-        content = json.loads(body)  # Unlike msgspec, this accepts the lone surrogates that Celery can send.
+        content = load_json(body)  # Unlike msgspec, this accepts the lone surrogates that Celery can send.
     except ValueError, RecursionError:
         return DecodedEvents([], 1)
     items = content if isinstance(content, list) else [content]

@@ -19,6 +19,7 @@ from brokers.domain.content import SourceKey
 from brokers.framework.operations.base import PreconditionFailed
 from brokers.framework.operations.parameters import JsonObject
 from brokers.text.bodies.editable_body import MAX_TEXT_BYTES, decode_base64
+from brokers.text.json_input import load_json
 from brokers.text.translatable import format_plural
 from brokers.text.translatable import gettext as _
 
@@ -160,7 +161,7 @@ def read_arguments(row: Message) -> tuple[list[Any], JsonObject]:
 
 def _parse_arguments(body: bytes) -> tuple[list[Any], JsonObject] | None:
     try:
-        content = json.loads(body)
+        content = load_json(body)
     except ValueError, RecursionError:
         return None
     match content:
@@ -174,7 +175,7 @@ def replace_arguments(row: Message, args: list[Any] | None, kwargs: JsonObject |
     old_args, old_kwargs = read_arguments(row)
     args = old_args if args is None else args
     kwargs = old_kwargs if kwargs is None else kwargs
-    content = json.loads(body_of(row))
+    content = load_json(body_of(row))
     if isinstance(content, dict):  # Protocol 1
         content.update(args=args, kwargs=kwargs)
     else:

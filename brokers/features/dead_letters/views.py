@@ -62,6 +62,7 @@ from brokers.text.bodies.editable_body import (
     normalize_newlines,
 )
 from brokers.text.bodies.json_text import InexactNumber, exact_float
+from brokers.text.json_input import load_json
 from brokers.text.naming import queue_name
 
 logger = logging.getLogger(__name__)
@@ -285,7 +286,7 @@ class ExportView(DeadLetterOperationView):
 
 def _parse_properties(text: str) -> dict[str, Any]:
     try:
-        properties = json.loads(text, parse_float=exact_float)
+        properties = load_json(text, parse_float=exact_float)
     except InexactNumber:
         raise
     except (ValueError, RecursionError) as error:

@@ -13,7 +13,6 @@ every demo tells the same story.
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import operator
@@ -28,6 +27,7 @@ from typing import Any, Final
 from brokers.adapters.amqp.client import AmqpClient, DeliveredMessage
 from brokers.domain.errors import ClusterError, TemporarilyUnavailable
 from brokers.system import clock
+from brokers.text.json_input import load_json
 
 logger = logging.getLogger(__name__)
 
@@ -225,7 +225,7 @@ def _consume(queue: str, handle: Handler, work_s: float, stop: threading.Event, 
 
 
 def _process_order(client: AmqpClient, message: DeliveredMessage) -> bool:
-    order = json.loads(message.body)
+    order = load_json(message.body)
     number = order["order"]
     payment = {"order": number, "amount": order["total"], "currency": "EUR", "card": TEST_CARD}
     email = {"order": number, "to": f"{order['customer']}@example.com", "template": "order-confirmation"}
@@ -235,13 +235,13 @@ def _process_order(client: AmqpClient, message: DeliveredMessage) -> bool:
 
 
 def _capture_payment(client: AmqpClient, message: DeliveredMessage) -> bool:
-    client.publish_json(EXCHANGE, "payment.captured", json.loads(message.body))
+    client.publish_json(EXCHANGE, "payment.captured", load_json(message.body))
     return True
 
 
 def _send_email(client: AmqpClient, message: DeliveredMessage) -> bool:
     """Send an email. After a failure, schedule a retry that records the exception, or reject the last attempt."""
-    email = json.loads(message.body)
+    email = load_json(message.body)
     headers = message.headers
     error = _email_error(operator.index(email["order"]))
     # The mail server has recovered by the time an operator redrives a message. The other errors are permanent.

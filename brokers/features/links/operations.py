@@ -56,6 +56,7 @@ from brokers.framework.operations.side_effects import (
 )
 from brokers.framework.permissions.authorization import CLUSTER, Access
 from brokers.text import plurals
+from brokers.text.json_input import load_json
 from brokers.text.naming import queue_name
 from brokers.text.translatable import gettext as _
 from brokers.text.translatable import gettext_lazy, gettext_noop
@@ -110,7 +111,7 @@ class SetLinkParameters(LinkParameters):
         """Return the complete definition. ``secret`` is the result of ``reveal_secret``."""
         if stored is None and self.component == "shovel":
             stored = dict.fromkeys(("src-uri", "dest-uri"), f"amqp:///{quote(self.vhost, safe='')}")
-        merged = {**(stored or {}), **json.loads(secret), **self.definition}
+        merged = {**(stored or {}), **load_json(secret), **self.definition}
         return {key: value for key, value in merged.items() if value is not None}
 
 

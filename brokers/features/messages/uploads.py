@@ -33,6 +33,7 @@ from brokers.framework.operations.routing_access import block_has_routing_header
 from brokers.framework.permissions.authorization import Access, Resource
 from brokers.models import Cluster, Operation
 from brokers.text.formatting import size
+from brokers.text.json_input import load_json
 from brokers.text.translatable import gettext as _
 
 MAX_UPLOAD_BYTES: Final = 15 << 20
@@ -204,7 +205,7 @@ def _parse_line(line: bytes) -> dict[str, Any]:
         if len(line) - payload_bytes > MAX_METADATA_BYTES:
             raise ValueError(f"the fields other than the payload exceed {MAX_METADATA_BYTES:,} bytes")
     # ``json.loads`` would also accept UTF-16, in which the pattern above can match outside a string.
-    row = json.loads(line.decode("utf-8-sig"))
+    row = load_json(line.decode("utf-8-sig"))
     if not isinstance(row, dict):
         raise ValueError("expected a JSON object")
     return row

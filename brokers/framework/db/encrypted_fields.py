@@ -24,6 +24,7 @@ from django.db import models
 
 from brokers.domain.definition_items import mask_passwords
 from brokers.system.secret_url import MASK, redact_urls
+from brokers.text.json_input import load_json
 
 if TYPE_CHECKING:
     _JSONText = models.TextField[Any, Any]
@@ -104,10 +105,10 @@ class EncryptedJSONField(_JSONText):
         """Decrypt the value. Plaintext from before the column was encrypted is accepted as is."""
         if value is None:
             return None
-        return json.loads(decrypt(value, self.label) if is_encrypted(value) else value)
+        return load_json(decrypt(value, self.label) if is_encrypted(value) else value)
 
     def to_python(self, value: Any) -> Any:
-        return json.loads(value) if isinstance(value, str) else value
+        return load_json(value) if isinstance(value, str) else value
 
     def value_to_string(self, obj: models.Model) -> str:
         """Serialize with secrets masked, so that fixtures never contain them."""

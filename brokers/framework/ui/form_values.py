@@ -16,6 +16,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from brokers.adapters.interfaces.messages import MessageSearch
+from brokers.text.json_input import load_json
 
 MAX_SELECTED_ITEMS = 1000
 """The number of messages or dead-letter groups that can be selected individually."""
@@ -157,7 +158,7 @@ def _is_plain_text(value: object) -> bool:
     if not isinstance(value, str) or not value or value != value.strip() or not value.isprintable():
         return False
     try:
-        json.loads(value)
+        load_json(value)
     except ValueError, RecursionError:
         return True
     return False

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import html
-import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -32,6 +31,7 @@ from brokers.models import MessageSchema
 from brokers.text.bodies.bounded_json import format_json, json_default
 from brokers.text.bodies.json_text import highlight_json
 from brokers.text.bodies.message_body import DecodedBody
+from brokers.text.json_input import load_json
 
 _YEAR_9999_TIMESTAMP: Final = 253_370_764_800
 """The start of the last year that a datetime supports. Some clients send milliseconds and exceed it."""
@@ -119,7 +119,7 @@ def _column_values(row: Message, decoded: DecodedBody, columns: Sequence[str]) -
     """Look up each name as a search does. A missing field is a dash, or "?" if the body was not read completely."""
     missing = "?" if row["truncated"] or not decoded.is_complete else "\N{EN DASH}"
     try:
-        body = json.loads(decoded.text or "", parse_int=str, parse_float=str) if decoded.is_json else None
+        body = load_json(decoded.text or "", parse_int=str, parse_float=str) if decoded.is_json else None
     except ValueError, RecursionError:
         body = None
         missing = "?"

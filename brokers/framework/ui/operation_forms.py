@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, final
 
@@ -10,6 +9,7 @@ from django import forms
 from django.utils.translation import gettext as _
 
 from brokers.framework.ui.form_values import MAX_NAME_LENGTH, MAX_WHOLE_NUMBER, parse_whole_number
+from brokers.text.json_input import load_json
 
 if TYPE_CHECKING:
     from django_stubs_ext import StrOrPromise
@@ -113,7 +113,7 @@ class JsonObjectField(ParsedField):
 def parse_json_object(text: str, label: str) -> dict[str, Any]:
     """Parse a JSON object. Return {} for empty text. Raises ``ValueError`` naming ``label``."""
     try:
-        parsed = json.loads(text.strip() or "{}")
+        parsed = load_json(text.strip() or "{}")
     except (ValueError, RecursionError) as error:
         raise ValueError(
             _("%(field)s: invalid JSON (%(error)s)") % {"field": label, "error": error}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from types import NoneType, UnionType
@@ -16,6 +15,7 @@ from pydantic_core import ErrorDetails
 
 from brokers.framework.operations.parameters import Parameters
 from brokers.framework.ui.form_values import MAX_WHOLE_NUMBER
+from brokers.text.json_input import load_json
 
 Widget = Literal["checkbox", "hidden", "number", "password", "select", "text"]
 
@@ -120,7 +120,7 @@ def _submitted_value(name: str, field: FieldInfo, form: QueryDict) -> object:
         return text or None
     if value_type is dict and text.strip():
         try:
-            return json.loads(text)
+            return load_json(text)
         except ValueError, RecursionError:
             return text  # Validation reports that this is not an object.
     return text.strip() or None

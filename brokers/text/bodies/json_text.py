@@ -6,7 +6,6 @@ change the white space between tokens.
 
 from __future__ import annotations
 
-import json
 import re
 from decimal import Decimal
 from html import escape
@@ -14,6 +13,8 @@ from typing import Final
 
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
+
+from brokers.text.json_input import load_json
 
 MAX_HIGHLIGHTED_CHARS: Final = 32 * 1024
 """Size limit for highlighting JSON. Markup multiplies its size, and one page can show 100 message bodies."""
@@ -32,7 +33,7 @@ def is_json(text: str) -> bool:
     if not text.lstrip().startswith(("{", "[")):
         return False
     try:
-        json.loads(text, parse_int=str, parse_float=str)
+        load_json(text, parse_int=str, parse_float=str)
     except ValueError, RecursionError:
         return False
     return True

@@ -20,6 +20,7 @@ from urllib.parse import unquote
 
 from brokers.text.bodies.json_text import JSON_TOKEN
 from brokers.text.content_encoding import detect_compression
+from brokers.text.json_input import load_json
 from brokers.text.patterns.wildcards import matcher
 from brokers.text.sensitive_values import KEY_PREFIX, MIN_ENCODED_CHARS, TOKEN_MARKER
 
@@ -290,7 +291,7 @@ class Mask:
                 is_hidden = path.endswith(self._paths)
             elif token.startswith('"'):
                 try:
-                    last_string = json.loads(token)
+                    last_string = load_json(token)
                 except ValueError:  # The text ends inside this string.
                     token = self.apply_to_text(token)
                 else:
@@ -344,7 +345,7 @@ def _skip_value(first: re.Match[str], tokens: Iterator[re.Match[str]]) -> int:
 def _is_json(text: str, is_truncated: bool) -> bool:
     """Return whether ``text`` is valid JSON or, if it is truncated, valid up to its last token."""
     try:
-        json.loads(text, parse_int=str, parse_float=str)
+        load_json(text, parse_int=str, parse_float=str)
     except json.JSONDecodeError as error:
         is_at_end = error.msg.startswith("Unterminated") or error.pos >= len(text) - _MAX_PARTIAL_TOKEN_CHARS
         return is_truncated and is_at_end and error.pos > 0

@@ -24,6 +24,7 @@ from brokers.text.bodies.bounded_json import MAX_CHARS, format_json, json_defaul
 from brokers.text.bodies.json_text import indent_json, is_json
 from brokers.text.bodies.schema_process import Request, Response
 from brokers.text.content_encoding import ContentEncoding, DecompressionError
+from brokers.text.json_input import load_json
 
 SCHEMA_DECODE_TIMEOUT_S: Final = 30.0
 """Time limit for all schema-encoded bodies on a page. It allows for a heavily loaded machine."""
@@ -215,7 +216,7 @@ def _decode_in_subprocess(requests: list[Request]) -> list[DecodedBody]:
     except subprocess.TimeoutExpired as error:
         output = error.stdout or b""
     responses = [
-        msgspec.convert(json.loads(line), Response)
+        msgspec.convert(load_json(line), Response)
         for line in output.splitlines(keepends=True)
         if line.endswith(b"\n")
     ]

@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 
 from brokers.text.bodies.bounded_json import MAX_CHARS, format_json
+from brokers.text.json_input import load_json
 
 REQUEST_CPU_LIMIT_S: Final = 1
 REQUEST_TIMEOUT_S: Final = 10.0
@@ -93,7 +94,7 @@ def _decode_avro(request: Request) -> object:
     if request.schema is None:
         # Empty records take no space, so a small file can contain any number of them.
         return list(islice(fastavro.reader(body), MAX_CHARS))
-    schema = fastavro.parse_schema(json.loads(request.schema))
+    schema = fastavro.parse_schema(load_json(request.schema))
     if request.body is None:
         return None
     value = fastavro.schemaless_reader(body, schema, None)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import dropwhile
 from typing import Final, NamedTuple
 
 from brokers.domain.health import AffectedObjects
+from brokers.text.json_input import load_json
 from brokers.text.patterns.wildcards import literal_names
 from monitoring.alerts.rules.condition import (
     NEVER,
@@ -116,11 +116,11 @@ def evaluate(
         elif rule.subject_kind == "node":
             for node, owners in snapshot.affected.get(rule.metric, {}).items():
                 if node in findings:
-                    findings[node] = findings[node]._replace(owners=json.loads(owners))
+                    findings[node] = findings[node]._replace(owners=load_json(owners))
         elif rule.metric in TASK_METRICS:
             for queue, tasks in snapshot.affected.get(rule.metric, {}).items():
                 if queue in findings:
-                    findings[queue] = findings[queue]._replace(affected=json.loads(tasks))
+                    findings[queue] = findings[queue]._replace(affected=load_json(tasks))
     if is_explained_by_restart(rule, snapshot.values.get("cluster", {}).get("", {})):
         findings = {
             subject: finding for subject, finding in findings.items() if subject in open_alerts.firing

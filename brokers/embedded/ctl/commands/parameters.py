@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
-
 from brokers.embedded.ctl.errors import ExitCode, failure
 from brokers.embedded.ctl.invocation import Invocation
 from brokers.embedded.ctl.output import Table, to_json
 from brokers.embedded.ctl.registry import commands
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.feature_flags import FEATURE_FLAGS
+from brokers.text.json_input import load_json
 
 
 @commands.add("list_parameters", "[--vhost <vhost>]")
@@ -60,7 +59,7 @@ def set_global_parameter(cli: Invocation) -> None:
 
 def _parse_json(text: str) -> object:
     try:
-        return json.loads(text)
+        return load_json(text)
     except ValueError as error:
         raise failure(ExitCode.UNAVAILABLE, f"Could not parse JSON document: {error}") from error
 

@@ -14,6 +14,7 @@ from datetime import datetime
 from typing import Final
 
 from brokers.embedded.engine.safe_log import escape_field
+from brokers.text.json_input import load_json
 
 MAX_NAME_CHARS: Final = 200
 MAX_ARGUMENT_CHARS: Final = 2000
@@ -134,7 +135,7 @@ def _protocol_1_members(body: str) -> dict[str, object]:
 
 def _protocol_2_arguments(body: str) -> tuple[str | None, str | None]:
     try:
-        content = json.loads(body)
+        content = load_json(body)
     except ValueError, RecursionError:
         return None, None
     match content:

@@ -18,6 +18,7 @@ from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.amqp.table import decode_table, value_end
 from brokers.embedded.engine.core.messages.dead_lettering import ENCODED_X_DEATH, death_fields_span
 from brokers.text.content_encoding import ContentEncoding, DecompressionError
+from brokers.text.json_input import load_json
 
 EXCEPTION_HEADERS = (
     "x-exception-message",  # Spring
@@ -208,7 +209,7 @@ def body_shape(body: bytes) -> str:
     start = body.lstrip()[:1]
     if start in (b"{", b"["):
         try:
-            return _json_shape(json.loads(body))
+            return _json_shape(load_json(body))
         except ValueError, RecursionError:
             return "text, looks like JSON and is not"
     try:

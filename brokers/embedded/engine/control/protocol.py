@@ -36,6 +36,7 @@ import msgspec
 
 from brokers.embedded.engine import machine_keys
 from brokers.embedded.engine.control.text_codes import code_fields, with_code
+from brokers.text.json_input import check_json_depth
 
 Params = dict[str, Any]
 
@@ -198,12 +199,15 @@ def dump_status(value: object) -> bytes:
         return _ENCODER.encode(to_builtins(value)).encode()
 
 
-def load_json(data: bytes) -> Any:
-    """Decode JSON with the results and the errors of ``json.loads``, but usually in half of its time."""
+def parse_json(data: bytes) -> Any:
+    """Decode JSON with the results and the errors of ``json.loads``, but usually in half of its time.
+
+    The depth is not limited. ``decode`` checks it where a message enters the cluster.
+    """
     try:
         return msgspec.json.decode(data)
     except ValueError:  # The text may have surrogates.
-        return json.loads(data)
+        return json.loads(data)  # noqa: TID251
 
 
 def build_request(method: str, params: object) -> dict[str, Any]:
@@ -292,7 +296,8 @@ def attach_data(message: dict[str, Any], data: bytes) -> None:
 def decode(line: bytes) -> dict[str, Any]:
     """Decode a line. Raise ``ControlError`` (``bad-request``) unless it is a JSON object."""
     try:
-        message = load_json(line)
+        message = parse_json(line)
+        check_json_depth(line)
     except (ValueError, RecursionError) as error:
         raise bad_request(f"a control protocol message is not valid JSON ({error}): {line[:80]!r}") from error
     if not isinstance(message, dict):

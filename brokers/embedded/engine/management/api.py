@@ -280,7 +280,7 @@ class NodeApi(ManagementApi):
         """Dispatch a peer's JSON message: an RPC, a membership notice or a statistics report."""
         with self.view.budget.work():
             line, _, binary_data = data.partition(b"\n")
-            message = protocol.load_json(line)
+            message = protocol.parse_json(line)
             if message.pop("bytes", None) is not None:
                 protocol.attach_data(message, binary_data)
             if self._calls.receive(node, message):

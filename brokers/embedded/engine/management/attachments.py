@@ -6,7 +6,6 @@ See docs/design/deployment.md#attached-consoles.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,6 +17,7 @@ from brokers.embedded.engine.control.protocol import ATTACH_INTERVAL_S, bad_para
 from brokers.embedded.engine.credentials import attachment_key
 from brokers.embedded.engine.management.base import ManagementApi
 from brokers.embedded.engine.node.layers import ClusterComponents, MessagingComponents
+from brokers.text.json_input import load_json
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.node.local_node import Credentials
@@ -102,4 +102,4 @@ def _read_reports(directory: Path, known: Sequence[str]) -> dict[str, Any]:
     names = set(known)
     paths = sorted(path for path in directory.glob("*.json") if path.stem not in names)
     # Newest first: a console with an empty home has most of the older ones in its audit log already.
-    return {path.stem: json.loads(path.read_bytes()) for path in paths[-MAX_REPORTS_PER_CALL:]}
+    return {path.stem: load_json(path.read_bytes()) for path in paths[-MAX_REPORTS_PER_CALL:]}

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.node.cluster.rpc import Api
 from brokers.embedded.engine.node.scheduler import sleep_aligned
+from brokers.text.json_input import load_json
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -46,7 +47,7 @@ class DiskScan(Api):
         self._next_segment: int | None = None
         """The number of the segment at which the running scan continues, or None."""
         try:
-            self.finished_at, self._next_segment = json.loads(path.read_bytes())
+            self.finished_at, self._next_segment = load_json(path.read_bytes())
         except FileNotFoundError:
             pass  # No scan has run yet.
         except (ValueError, TypeError) as error:

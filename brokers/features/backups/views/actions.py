@@ -44,6 +44,7 @@ from brokers.framework.ui.operation_forms import (
 from brokers.framework.ui.queue_dialogs import BulkQueueOperationView, parse_queue_key, queue_form_value
 from brokers.models import Archive
 from brokers.system.secret_url import SecretUrl
+from brokers.text.json_input import load_json
 from brokers.text.naming import queue_name
 
 SCOPE_CHOICES: Final = {
@@ -194,7 +195,7 @@ class RecoveryPointForm(OperationForm):
         choices=[("all", gettext_lazy("all queues")), ("some", gettext_lazy("selected queues"))],
         initial="all",
     )
-    queues = ListField(json.loads)
+    queues = ListField(load_json)
 
     def __init__(self, data: QueryDict | None, archived: ArchiveReader, latest: datetime) -> None:
         super().__init__(data)

@@ -29,6 +29,7 @@ from brokers.framework.ui.message_dialogs import MessageOperationView
 from brokers.framework.ui.operation_dialog import OperationView
 from brokers.framework.ui.operation_forms import JsonObjectField, OperationForm, ParsedField
 from brokers.framework.ui.selection_query import selection_from_query
+from brokers.text.json_input import load_json
 from brokers.text.naming import queue_name
 
 
@@ -85,7 +86,7 @@ class RetryAllTasksView(OperationView):
 
 def _parse_args(text: str) -> list[Any]:
     try:
-        args = json.loads(text.strip() or "[]")
+        args = load_json(text.strip() or "[]")
     except (ValueError, RecursionError) as error:
         raise ValueError(
             _("%(field)s: invalid JSON (%(error)s)") % {"field": "args", "error": error}

@@ -34,6 +34,7 @@ from brokers.framework.live.watcher import get_state
 from brokers.framework.permissions.authorization import VIEW
 from brokers.framework.ui.listing import ListingPage, sortable_column
 from brokers.text.bodies.json_text import InexactNumber, exact_float
+from brokers.text.json_input import load_json
 
 REFRESH_INTERVAL_S = 4.0
 """Interval at which topology pages poll the cluster. It is long because the topology rarely changes."""
@@ -166,7 +167,7 @@ def parse_headers(text: str, json_types: tuple[type, ...] = (str, int, float, bo
         if not colon or not name.strip() or name.startswith("{"):
             raise ValueError(_("Write each line as name: value, not %.60s") % line)
         try:
-            parsed = json.loads(value, parse_float=exact_float)
+            parsed = load_json(value, parse_float=exact_float)
         except InexactNumber:
             raise
         except ValueError, RecursionError:

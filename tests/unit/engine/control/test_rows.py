@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from brokers.embedded.engine.control import api
-from brokers.embedded.engine.control.protocol import INTERNAL, ControlError, encode, encode_rows, load_json
+from brokers.embedded.engine.control.protocol import INTERNAL, ControlError, encode, encode_rows, parse_json
 from brokers.embedded.engine.control.rows import Evidence, LeaderChange, Node, Queue, Replica
 from tests.unit.snapshots import build_snapshot
 
@@ -76,4 +76,4 @@ def test_later_change_has_no_keys_of_the_first() -> None:
 def test_both_encoders_of_status_rows_give_the_same_json(name: str) -> None:
     queue = replace(QUEUE, name=name, arguments={"x-big": 2**70})
     expected = json.loads(json.dumps([queue.to_wire()]))
-    assert load_json(b"[" + encode_rows([queue]) + b"]") == expected
+    assert parse_json(b"[" + encode_rows([queue]) + b"]") == expected

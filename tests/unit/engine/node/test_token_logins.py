@@ -158,6 +158,12 @@ def test_invalid_tokens_are_refused_and_never_logged(
     run(scenario)
 
 
+def test_a_deeply_nested_algorithm_is_refused_before_it_is_formatted(issuer: Issuer) -> None:
+    header = base64url_encode(b'{"alg":' + b"[" * 5000 + b"]" * 5000 + b"}").decode()
+    with pytest.raises(token_logins.InvalidToken, match="nested more than"):
+        token_logins.read_key_id(f"{header}.{'A' * 20}.AA", OAuthSettings(issuer.url, "mq", "mq."))
+
+
 def test_user_name_and_permissions_come_only_from_the_token(run: Run, issuer: Issuer) -> None:
     async def scenario(broker: Broker) -> None:
         assert (

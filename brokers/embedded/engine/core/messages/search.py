@@ -21,6 +21,7 @@ from brokers.embedded.engine.core.amqp.properties import BasicProperties, decode
 from brokers.embedded.engine.core.amqp.routes import split_route
 from brokers.embedded.engine.core.messages.searchable_body import SearchGap, decode_body
 from brokers.embedded.engine.core.routing.budget import WorkBudget
+from brokers.text.json_input import load_json
 from brokers.text.patterns.wildcards import matches_parts
 
 MAX_QUERY_CHARS: Final = 1000
@@ -329,7 +330,7 @@ def _examine_json(terms: list[Term], body: bytes) -> SearchResult:
     if len(body) > MAX_JSON_BYTES:
         return SearchResult(False, SearchGap.FIELDS_TOO_LARGE)
     try:
-        content = json.loads(
+        content = load_json(
             body.decode("utf-8-sig", "surrogatepass"),
             parse_int=str,
             parse_float=_number_notations,

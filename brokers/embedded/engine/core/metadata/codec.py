@@ -89,7 +89,8 @@ def _unescape(table: dict[str, Any]) -> object:
 def parse(data: bytes) -> Any:
     """Return the untyped content of the output of ``encode``. Raise ``ValueError`` if it is malformed."""
     try:
-        return json.loads(data, object_hook=_unescape)
+        # Without a depth limit, because every replica must apply what an earlier release has accepted.
+        return json.loads(data, object_hook=_unescape)  # noqa: TID251
     except (TypeError, ArithmeticError) as error:
         raise ValueError(f"malformed table value: {error!r}") from error
 

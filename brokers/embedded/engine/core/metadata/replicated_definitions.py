@@ -32,6 +32,7 @@ from brokers.embedded.engine.core.metadata.topology import (
 )
 from brokers.embedded.engine.core.metadata.vhost import VHost
 from brokers.embedded.engine.core.routing.delayed import DELAYED_EXCHANGE_TYPE
+from brokers.text.json_input import load_json
 
 _KINDS: Final = (
     commands.SetGlobalParameter,
@@ -174,7 +175,7 @@ class DefinitionChanges:
             if not _is_local(command):  # Only a hostile primary sends such a definition.
                 self._additions[type(command)][describe_change(command)] = command
         except ValueError, KeyError:
-            self.unknown.add(json.loads(line)["op"])
+            self.unknown.add(load_json(line)["op"])
 
     def remove(self, line: bytes) -> None:
         """Record a definition that only this site has. Call this after all additions."""

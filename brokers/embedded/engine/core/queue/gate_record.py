@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any, NamedTuple
 
 from brokers.embedded.engine.core.messages.table_values import Arguments, to_compact_json
 from brokers.embedded.engine.core.queue.entries import GATE
+from brokers.text.json_input import load_json
 
 
 class GateRecord(NamedTuple):
@@ -67,4 +67,4 @@ def encode_gate(record: GateRecord) -> bytes:
 
 
 def decode_gate(payload: bytes) -> GateRecord:
-    return GateRecord(**json.loads(payload[1:]))
+    return GateRecord(**load_json(payload[1:]))

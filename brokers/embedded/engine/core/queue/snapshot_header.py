@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Annotated, Any
 
 from msgspec import UNSET, Struct, UnsetType, convert
@@ -15,6 +14,7 @@ from brokers.embedded.engine.core.queue.runners import StoredRunners
 from brokers.embedded.engine.core.queue.source_entries import Cursor, Promotion
 from brokers.embedded.engine.core.queue.term_history import TermStart
 from brokers.embedded.engine.core.queue.ttl_history import TtlHistory
+from brokers.text.json_input import load_json
 
 
 class SnapshotHeader(Struct, kw_only=True):
@@ -72,7 +72,7 @@ class SnapshotHeader(Struct, kw_only=True):
 
 def decode_header(data: bytes, supported_version: int) -> SnapshotHeader:
     """Raise ``ValueError`` if the header is invalid, or has another version."""
-    content = json.loads(data)  # msgspec's decoder rejects the surrogates in names that are not UTF-8.
+    content = load_json(data)  # msgspec's decoder rejects the surrogates in names that are not UTF-8.
     version = content["version"]
     if version != supported_version:
         raise ValueError(

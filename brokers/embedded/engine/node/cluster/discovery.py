@@ -16,6 +16,7 @@ from brokers.embedded.engine.node.cluster.peers import SUSPECT_AFTER_S, Peers
 from brokers.embedded.engine.node.cluster.rpc import Api
 from brokers.system.environment import MAX_REJOIN_DELAY_S
 from brokers.system.files import write_atomically
+from brokers.text.json_input import load_json
 
 if TYPE_CHECKING:
     from brokers.embedded.engine.core.lease import TopologyLease
@@ -76,4 +77,4 @@ def record_removals(folder: Path, hosts: Iterable[str]) -> None:
 
 def _read_removals(folder: Path) -> dict[str, float]:
     path = folder / _REMOVALS_FILE
-    return json.loads(path.read_bytes()) if path.exists() else {}
+    return load_json(path.read_bytes()) if path.exists() else {}

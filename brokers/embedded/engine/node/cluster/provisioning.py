@@ -26,6 +26,7 @@ from brokers.embedded.engine.core.routing.patterns import check_pattern
 from brokers.embedded.engine.node.local_node import LocalNode
 from brokers.system.environment import env
 from brokers.system.files import write_atomically
+from brokers.text.json_input import load_json
 
 LOCK_POLL_INTERVAL_S: Final = 0.05
 RETRY_INTERVAL_S: Final = 1.0
@@ -101,7 +102,7 @@ def read_definitions() -> dict[Path, dict[str, Any]]:
     try:
         files = sorted(file for file in path.iterdir() if file.suffix == ".json") if path.is_dir() else [path]
         for path in files:
-            documents[path] = json.loads(path.read_bytes())
+            documents[path] = load_json(path.read_bytes())
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError(f"the definitions in {path} cannot be read: {error}") from error
     for path, document in documents.items():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import http.client
-import json
 import logging
 import socket
 import threading
@@ -18,6 +17,7 @@ import jwt
 
 from brokers.embedded.engine.node.listeners.oauth_settings import OAuthSettings
 from brokers.system.environment.variable import is_secure_url
+from brokers.text.json_input import load_json
 
 DOWNLOAD_TIMEOUT_S: Final = 3.0
 MIN_REFRESH_INTERVAL_S: Final = 3.0
@@ -133,7 +133,7 @@ def _download_object(url: str, settings: OAuthSettings) -> dict[str, Any]:
             deadline.cancel()
     if len(body) > MAX_DOCUMENT_BYTES:
         raise ValueError(f"{url} returned more than {MAX_DOCUMENT_BYTES} bytes")
-    document = json.loads(body)
+    document = load_json(body)
     if not isinstance(document, dict):
         raise ValueError(f"{url} did not return a JSON object")
     return document

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 import jwt
+from jwt.utils import base64url_decode
 
 from brokers.embedded.engine.core.amqp import errors
 from brokers.embedded.engine.core.client import (
@@ -24,6 +25,7 @@ from brokers.embedded.engine.node.listeners.oauth_settings import MAX_TOKEN_BYTE
 from brokers.embedded.engine.node.listeners.signing_keys import SigningKeys
 from brokers.embedded.engine.safe_log import unauthenticated_log
 from brokers.system.environment import env
+from brokers.text.json_input import check_json_depth
 
 NOT_BEFORE_LEEWAY_S: Final = 30
 """The tolerance for a token's ``nbf`` time, in case the provider's clock is ahead. Expiry has none."""
@@ -142,6 +144,7 @@ def read_key_id(encoded: str, settings: OAuthSettings) -> str | None:
         raise InvalidToken(f"the token is not a signed JWT of at most {MAX_TOKEN_BYTES} bytes")
     try:
         header = jwt.get_unverified_header(encoded)
+        check_json_depth(base64url_decode(encoded.partition(".")[0]))
     except (jwt.PyJWTError, RecursionError) as error:
         raise InvalidToken(f"the token's header is malformed: {error}") from error
     if header.get("alg") not in settings.algorithms:
