@@ -31,7 +31,7 @@ def test_the_limit_is_exact_whatever_the_strings_contain(text: str, encoding: st
 
 
 def test_siblings_do_not_add_to_the_depth() -> None:
-    rows = [{"tags": []}] * 2 * MAX_DEPTH
+    rows = [{"tags": ["a"]}] * 2 * MAX_DEPTH
     assert load_json(json.dumps(rows)) == rows
 
 
