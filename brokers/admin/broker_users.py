@@ -99,7 +99,7 @@ FILTERS: Final[dict[str, tuple[str | Promise, dict[str, tuple[str | Promise, Cal
         lazy("Password"),
         {
             "set": (lazy("set"), lambda user: user.has_password),
-            "none": (lazy("not set (cannot sign in)"), lambda user: not user.has_password),
+            "none": (lazy("not set (cannot log in)"), lambda user: not user.has_password),
         },
     ),
     "connected": (

@@ -147,3 +147,18 @@ def test_no_button_or_number_is_clipped_on_a_phone(console: Console, page: Page)
     assert table.locator(".name").first.evaluate("name => name.scrollWidth <= name.clientWidth")
     table.evaluate("table => (table.style.minWidth = '1000px')")
     assert find_clipped(page) != [], "the check must detect a table that is too wide"
+
+
+@pytest.mark.parametrize("width", [1280, 390])
+def test_broker_users_have_the_layout_of_djangos_lists(console: Console, page: Page, width: int) -> None:
+    """The page has its own template, which must follow the structure that Django's styles expect."""
+    page.set_viewport_size({"width": width, "height": 844})
+    sign_in(page, console, "admin")
+
+    def measure(path: str) -> dict[str, int]:
+        page.goto(f"{console.url}/admin/{path}/")
+        parts = ("#toolbar", "#changelist-form", "#changelist-filter")
+        return {part: page.locator(part).evaluate("(element) => element.offsetLeft") for part in parts}
+
+    assert measure("accounts/user") == measure("brokers/brokeruser")
+    assert page.evaluate("document.documentElement.scrollWidth") == width
