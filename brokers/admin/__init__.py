@@ -14,7 +14,14 @@ from brokers.framework.operations import visible_operations
 from brokers.framework.permissions.authorization import VIEW_OPERATIONS
 from brokers.models import Cluster, Event, Operation, ScopedQuerySet
 
-__all__ = ["ReadOnly", "ReadOnlyAdmin", "broker_users", "masking_rules", "message_schemas"]
+__all__ = [
+    "ReadOnly",
+    "ReadOnlyAdmin",
+    "RecordOwnerAdmin",
+    "broker_users",
+    "masking_rules",
+    "message_schemas",
+]
 
 
 class ReadOnly:
@@ -44,8 +51,21 @@ class ReadOnlyAdmin(ReadOnly, admin.ModelAdmin):
         return is_offered and super().lookup_allowed(lookup, value, request)
 
 
+class RecordOwnerAdmin(admin.ModelAdmin):
+    """Lets an object be deleted together with its read-only records, which nobody may delete separately."""
+
+    def get_deleted_objects(self, objs: Any, request: HttpRequest) -> Any:
+        deleted, counts, missing_permissions, protected = super().get_deleted_objects(objs, request)
+        read_only_names = {
+            model._meta.verbose_name
+            for model, model_admin in self.admin_site._registry.items()
+            if isinstance(model_admin, ReadOnly)
+        }
+        return deleted, counts, missing_permissions - read_only_names, protected
+
+
 @admin.register(Cluster)
-class ClusterAdmin(admin.ModelAdmin):
+class ClusterAdmin(RecordOwnerAdmin):
     form = ClusterForm
     list_display = ("name", "color", "kind", "slug", "created")
     list_filter = ("kind",)

@@ -16,9 +16,10 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy as lazy
 from django.utils.translation import ngettext
 
-from brokers.admin import ReadOnlyAdmin
+from brokers.admin import ReadOnlyAdmin, RecordOwnerAdmin
 from mqconsole.accounts import user_management
 from mqconsole.accounts.models import ApiToken, User
+from mqconsole.accounts.roles import BUILTIN_ROLES
 from mqconsole.accounts.views.roles import limit_role
 
 _SUPERUSER_ONLY_FIELDS = ("is_superuser", "user_permissions")
@@ -56,11 +57,15 @@ class AddUserForm(VHostLimitForm, AdminUserCreationForm):
 
 
 class ChangeUserForm(VHostLimitForm, UserChangeForm):
-    pass
+    def clean_is_active(self) -> bool:
+        is_active: bool = self.cleaned_data["is_active"]
+        if self.instance == self.editor and not is_active:
+            raise forms.ValidationError(_("You cannot deactivate your own account."))
+        return is_active
 
 
 @admin.register(User)
-class ConsoleUserAdmin(UserAdmin):
+class ConsoleUserAdmin(RecordOwnerAdmin, UserAdmin):
     """Users, their roles, and whether they may sign in."""
 
     form = ChangeUserForm
@@ -124,8 +129,10 @@ class ConsoleUserAdmin(UserAdmin):
         )
 
     def has_delete_permission(self, request: HttpRequest, obj: User | None = None) -> bool:
-        return super().has_delete_permission(request, obj) and user_management.can_edit_user(
-            request.user, obj
+        return (
+            super().has_delete_permission(request, obj)
+            and obj != request.user
+            and user_management.can_edit_user(request.user, obj)
         )
 
     @admin.display(description="name")
@@ -142,7 +149,11 @@ class ConsoleUserAdmin(UserAdmin):
     @admin.action(description="Disable: block sign-in and close open pages", permissions=["change"])
     def disable(self, request: HttpRequest, users: QuerySet[User]) -> None:
         """Deactivate the selected users, except the current user and users with more permissions."""
-        self._set_active(request, users.exclude(username=request.user.get_username()), active=False)
+        other_users = users.exclude(username=request.user.get_username())
+        if other_users.count() < users.count():
+            messages.error(request, _("You cannot deactivate your own account."))
+        if other_users:
+            self._set_active(request, other_users, active=False)
 
     @admin.action(description="Enable: allow sign-in", permissions=["change"])
     def enable(self, request: HttpRequest, users: QuerySet[User]) -> None:
@@ -211,7 +222,7 @@ if admin.site.is_registered(Group):
 
 @admin.register(Group)
 class RoleAdmin(admin.ModelAdmin):
-    list_display = ("name", "limit__vhosts", "user_count")
+    list_display = ("name", "vhosts", "user_count")
     search_fields = ("name",)
     filter_horizontal = ("permissions",)
 
@@ -225,11 +236,27 @@ class RoleAdmin(admin.ModelAdmin):
         return super().has_change_permission(request, obj) and self._is_grantable(request, obj)
 
     def has_delete_permission(self, request: HttpRequest, obj: Group | None = None) -> bool:
-        return super().has_delete_permission(request, obj) and self._is_grantable(request, obj)
+        return (
+            super().has_delete_permission(request, obj)
+            and not self._is_builtin(obj)
+            and self._is_grantable(request, obj)
+        )
+
+    def get_readonly_fields(self, request: HttpRequest, obj: Group | None = None) -> tuple[str, ...]:
+        """Keep the name of a built-in role, by which settings such as ``MQ_OIDC_ROLES`` refer to it."""
+        return ("name",) if self._is_builtin(obj) else ()
+
+    @staticmethod
+    def _is_builtin(role: Group | None) -> bool:
+        return role is not None and role.name in BUILTIN_ROLES
 
     @staticmethod
     def _is_grantable(request: HttpRequest, role: Group | None) -> bool:
         return role is None or user_management.grantable_roles(request.user).contains(role)
+
+    @admin.display(description="virtual hosts")
+    def vhosts(self, group: Group) -> str:
+        return group.limit.vhosts if hasattr(group, "limit") else "*"
 
     @admin.display(description="users")
     def user_count(self, group: Group) -> int:

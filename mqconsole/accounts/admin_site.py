@@ -7,10 +7,12 @@ from functools import wraps
 from typing import Any, Final, cast
 
 from django.contrib.admin import AdminSite
+from django.contrib.auth.decorators import login_not_required
 from django.contrib.auth.views import redirect_to_login
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse, reverse_lazy
+from django.utils.decorators import method_decorator
 
 from brokers.framework.permissions.authorization import MANAGE
 from brokers.framework.ui.reauthentication import StepUpRequest
@@ -71,13 +73,17 @@ class ConsoleAdminSite(AdminSite):
         """Use the console's form, which limits guesses at the old password."""
         return HttpResponseRedirect(reverse("password-change"))
 
+    @method_decorator(login_not_required)
     def login(
         self, request: HttpRequest, extra_context: dict[str, object] | None = None
     ) -> HttpResponse | HttpResponseRedirect:
         """Redirect to the console's sign-in form, so that there is only one place to throttle."""
+        index = reverse("admin:index")
+        if self.has_permission(request):
+            return HttpResponseRedirect(index)
         if request.user.is_authenticated:
             raise PermissionDenied
-        return redirect_to_login(request.GET.get("next", request.get_full_path()))
+        return redirect_to_login(request.GET.get("next", index))
 
 
 _NON_RESUBMITTABLE_FORMS: Final = (

@@ -1,0 +1,72 @@
+"""Signing in to the Django admin, and what it lets a superuser delete."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+
+import pytest
+from django.contrib.auth.models import Group
+from django.test import Client
+from django.utils import timezone
+
+from brokers.models import Cluster
+from monitoring.models import Alert
+from mqconsole.accounts.models import ApiToken, User
+from mqconsole.accounts.roles import BUILTIN_ROLES
+from tests.console.notification_factories import fire_alert
+
+CONFIRMATION = {"post": "yes"}
+
+
+@pytest.fixture
+def admin(row: Cluster, login_as: Callable[[str], Client]) -> Client:
+    client = login_as("admin")
+    User.objects.update(is_superuser=True)
+    return client
+
+
+def test_signing_in_from_the_admin_returns_to_it(admin: Client) -> None:
+    assert Client().get("/admin/", follow=True).redirect_chain[-1] == ("/login/?next=/admin/", 302)
+    assert admin.get("/admin/login/?next=/admin/")["Location"] == "/admin/"
+
+
+def test_a_cluster_is_deleted_with_its_alerts(admin: Client, row: Cluster) -> None:
+    alert = fire_alert().alert
+    assert admin.post(f"/admin/monitoring/alert/{alert.pk}/delete/", CONFIRMATION).status_code == 403
+    assert admin.post(f"/admin/brokers/cluster/{row.pk}/delete/", CONFIRMATION).status_code == 302
+    assert not Alert.objects.exists()
+
+
+def test_a_user_is_deleted_with_the_api_tokens(admin: Client) -> None:
+    alice = User.objects.create_user("alice")
+    ApiToken.issue(alice, "script", "read", timezone.now() + timedelta(days=1))
+    assert admin.post(f"/admin/accounts/user/{alice.pk}/delete/", CONFIRMATION).status_code == 302
+    assert not ApiToken.objects.exists()
+
+
+def test_users_cannot_lock_themselves_out(admin: Client) -> None:
+    user = User.objects.get()
+    page = f"/admin/accounts/user/{user.pk}"
+    refusal = "You cannot deactivate your own account."
+    assert refusal in admin.post(f"{page}/change/", {"username": user.username}).text
+    selection = {"_selected_action": user.pk}
+    assert refusal in admin.post("/admin/accounts/user/", selection | {"action": "disable"}, follow=True).text
+    assert admin.post(f"{page}/delete/", CONFIRMATION).status_code == 403
+    deletion = {**selection, **CONFIRMATION, "action": "delete_selected"}
+    assert admin.post("/admin/accounts/user/", deletion).status_code == 403
+    assert User.objects.get().is_active
+
+
+@pytest.mark.parametrize("name", BUILTIN_ROLES)
+def test_a_built_in_role_cannot_be_renamed_or_deleted(admin: Client, name: str) -> None:
+    role = Group.objects.get(name=name)
+    assert admin.post(f"/admin/auth/group/{role.pk}/delete/", CONFIRMATION).status_code == 403
+    assert admin.post(f"/admin/auth/group/{role.pk}/change/", {"name": "other"}).status_code == 302
+    assert Group.objects.get(pk=role.pk).name == name
+
+
+def test_the_form_of_a_periodic_task_has_no_inline_script(admin: Client) -> None:
+    response = admin.get("/admin/django_celery_beat/periodictask/add/")
+    assert response.status_code == 200
+    assert "periodic-task-overrides" not in response.text
