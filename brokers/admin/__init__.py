@@ -56,12 +56,13 @@ class RecordOwnerAdmin(admin.ModelAdmin):
 
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> Any:
         deleted, counts, missing_permissions, protected = super().get_deleted_objects(objs, request)
-        read_only_names = {
+        # The confirmation page lists the records, so the user must be allowed to view them.
+        blocking_names = {
             model._meta.verbose_name
             for model, model_admin in self.admin_site._registry.items()
-            if isinstance(model_admin, ReadOnly)
+            if not (isinstance(model_admin, ReadOnly) and model_admin.has_view_permission(request))
         }
-        return deleted, counts, missing_permissions - read_only_names, protected
+        return deleted, counts, missing_permissions & blocking_names, protected
 
 
 @admin.register(Cluster)

@@ -18,15 +18,19 @@ _BRACKETS_TO_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _OTHER_BYTES: Final = bytes(byte for byte in range(256) if byte not in b'"[]{}')
 
 
+class NestedTooDeeply(ValueError, RecursionError):
+    """Invalid input, which a caller can also handle like the ``RecursionError`` of a parser."""
+
+
 def load_json(data: str | bytes | bytearray, **options: Any) -> Any:
-    """Return the result of ``json.loads``, or raise its errors or those of ``check_json_depth``."""
+    """Return the result of ``json.loads``, or raise its errors or ``NestedTooDeeply``."""
     value = json.loads(data, **options)  # noqa: TID251
     check_json_depth(data)
     return value
 
 
 def check_json_depth(data: str | bytes | bytearray) -> None:
-    """Raise ``RecursionError``, like a parser, if valid JSON has more than ``MAX_DEPTH`` levels."""
+    """Raise ``NestedTooDeeply`` if valid JSON has more than ``MAX_DEPTH`` levels."""
     if len(data) <= MAX_DEPTH:
         return
     if not isinstance(data, str) and (encoding := json.detect_encoding(data)) != "utf-8":
@@ -39,4 +43,4 @@ def check_json_depth(data: str | bytes | bytearray) -> None:
     quotes_and_steps = without_escapes.translate(_BRACKETS_TO_STEPS, _OTHER_BYTES).replace(b'""', b"")
     steps = array("b", b"".join(quotes_and_steps.split(b'"')[::2]))
     if max(accumulate(steps), default=0) > MAX_DEPTH:
-        raise RecursionError(f"the JSON is nested more than {MAX_DEPTH} levels deep")
+        raise NestedTooDeeply(f"the JSON is nested more than {MAX_DEPTH} levels deep")

@@ -30,14 +30,14 @@ FIXED_HOST_SERVICES: Final = frozenset(
         "46elks", "bulksms", "clicksend", "dingtalk", "discord", "feishu", "flock", "gchat", "ifttt",
         "jira", "join", "lark", "line", "msgbird", "opsgenie", "pagerduty", "pagertree", "pbul", "plivo", "pover",
         "prowl", "psafers", "pushplus", "ringc", "schan", "signl4", "sinch", "slack", "spike", "splunk", "tgram",
-        "threema", "twilio", "twist", "victorops", "vonage", "webex", "wecombot", "whatsapp", "wxteams", "zulip",
+        "threema", "twilio", "twist", "victorops", "vonage", "webex", "wecombot", "whatsapp", "wxteams",
     }
 )  # fmt: skip
 """Services with fixed hosts. In place of a host, their URLs have a token or an ID, which can be numeric."""
 CUSTOM_HOST_SERVICES: Final = frozenset(
     {
         "barks", "gotifys", "matrixs", "mmosts", "nctalks", "ntfys", "rockets", "signals", "synologys", "workflow",
-        "workflows",
+        "workflows", "zulip",
     }
 )  # fmt: skip
 """Services whose host is in the URL. All use TLS."""

@@ -26,7 +26,7 @@ def test_the_limit_is_exact_whatever_the_strings_contain(text: str, encoding: st
     deepest = nest(MAX_DEPTH, text)
     too_deep = nest(MAX_DEPTH + 1, text)
     assert load_json(deepest.encode(encoding) if encoding else deepest)[0] == text
-    with pytest.raises(RecursionError, match=f"more than {MAX_DEPTH} levels"):
+    with pytest.raises(ValueError, match=f"more than {MAX_DEPTH} levels"):
         load_json(too_deep.encode(encoding) if encoding else too_deep)
 
 

@@ -345,7 +345,8 @@ def _skip_value(first: re.Match[str], tokens: Iterator[re.Match[str]]) -> int:
 def _is_json(text: str, is_truncated: bool) -> bool:
     """Return whether ``text`` is valid JSON or, if it is truncated, valid up to its last token."""
     try:
-        load_json(text, parse_int=str, parse_float=str)
+        # Without a depth limit, because masking JSON needs no recursion and finds more than masking text.
+        json.loads(text, parse_int=str, parse_float=str)  # noqa: TID251
     except json.JSONDecodeError as error:
         is_at_end = error.msg.startswith("Unterminated") or error.pos >= len(text) - _MAX_PARTIAL_TOKEN_CHARS
         return is_truncated and is_at_end and error.pos > 0

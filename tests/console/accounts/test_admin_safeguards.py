@@ -6,10 +6,11 @@ from collections.abc import Callable
 from datetime import timedelta
 
 import pytest
-from django.contrib.auth.models import Group
+from django.contrib.auth.models import Group, Permission
 from django.test import Client
 from django.utils import timezone
 
+from brokers.framework.permissions.authorization import MANAGE
 from brokers.models import Cluster
 from monitoring.models import Alert
 from mqconsole.accounts.models import ApiToken, User
@@ -43,6 +44,18 @@ def test_a_user_is_deleted_with_the_api_tokens(admin: Client) -> None:
     ApiToken.issue(alice, "script", "read", timezone.now() + timedelta(days=1))
     assert admin.post(f"/admin/accounts/user/{alice.pk}/delete/", CONFIRMATION).status_code == 302
     assert not ApiToken.objects.exists()
+
+
+def test_deleting_a_user_reveals_no_token_that_is_hidden_otherwise(row: Cluster, client: Client) -> None:
+    alice = User.objects.create_user("alice")
+    ApiToken.issue(alice, "payroll-script", "read", timezone.now() + timedelta(days=1))
+    manager = User.objects.create_user("manager")
+    codenames = (MANAGE.partition(".")[2], "view_user", "delete_user")
+    manager.user_permissions.set(Permission.objects.filter(codename__in=codenames))
+    client.force_login(manager)
+    page = client.get(f"/admin/accounts/user/{alice.pk}/delete/").text
+    assert "Cannot delete user" in page
+    assert "payroll-script" not in page
 
 
 def test_users_cannot_lock_themselves_out(admin: Client) -> None:

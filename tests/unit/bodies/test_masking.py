@@ -98,3 +98,8 @@ def test_masking_takes_linear_time(unit: str) -> None:
 )
 def test_ordinary_values_are_not_masked(body: str) -> None:
     assert RULES.apply_to_body(body) == body
+
+
+def test_deeply_nested_json_is_still_masked_as_json() -> None:
+    body = '{"padding":' + "[" * 1500 + "]" * 1500 + ',"card":4.111111111111111E15}'
+    assert "4.1111" not in Mask(("pattern:card",)).apply_to_body(body)

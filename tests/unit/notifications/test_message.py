@@ -229,7 +229,7 @@ def test_forbidden_options_are_rejected_wherever_apprise_reads_them(
         "file:///etc/passwd", "dbus://", "syslog://", "exec://ls", "macosx://", "gnome://", "json://example.com",
         "jsons://example.com/x", "xmls://example.com", "mailto://u:p@example.com", "ntfy://example.com/topic",
         "gotify://example.com/token", "https://example.com/hook", "http://hooks.slack.com/services/a/b/c",
-        "slack", "",
+        "slack", "", f"zulip://bot@10.0.0.5/{'a' * 32}",
         "ntfys://127.0.0.1/topic", "ntfys://localhost/topic", "ntfys://[::1]/topic", "ntfys://2130706433/topic",
         "ntfys://169.254.169.254/latest", f"{SLACK}/?template=/etc/passwd", f"{SLACK}/?verify=no",
         f"{SLACK}/?+template=/etc/passwd", f"{SLACK}/?optional=yes", "ntfys://ntfy.example.com/t?attach=file:///etc/passwd",
