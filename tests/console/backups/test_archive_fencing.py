@@ -13,7 +13,7 @@ import pytest
 
 from brokers.adapters.interfaces.cluster import Cluster
 from brokers.archiver.writer import Archiver, ArchiveSettings, SiteChanged
-from brokers.backup_storage.archive import manifest_writer
+from brokers.backup_storage.archive import coverage, manifest_writer
 from brokers.backup_storage.archive.manifest import create_archive, read_head
 from brokers.backup_storage.archive.manifest_writer import ManifestWriter
 from brokers.backup_storage.archive.recovery import ArchiveReader
@@ -142,7 +142,10 @@ def test_writer_that_is_replaced_while_it_opens_the_archive_changes_nothing(
     assert read_files(tmp_path) == files
 
 
-def test_only_a_promotion_starts_a_timeline(open_archiver: OpenArchiver, tmp_path: Path) -> None:
+def test_only_a_promotion_starts_a_timeline(
+    open_archiver: OpenArchiver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(coverage, "MAX_STALENESS_S", 3600.0)  # A stalled test would be recorded as an outage.
     site = create_site("a", 0, b"first")
     store = ArchiveStore(str(tmp_path))
     catch_up(open_archiver(site))
