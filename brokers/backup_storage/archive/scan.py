@@ -114,14 +114,14 @@ class _Listing:
         )
 
 
-def _read_or_none[T](read: Callable[[], T]) -> T | None:
+def _read_or_none[T](read: Callable[[], T], log_level: int = logging.INFO) -> T | None:
     """Return the result of ``read``, or None if a file is missing, corrupt or unreadable."""
     try:
         return read()
     except StoreUnavailable:
         raise
     except BackupError as error:
-        logger.info("%s", error)
+        logger.log(log_level, "%s", error)
         return None
 
 
@@ -201,7 +201,7 @@ class IntegrityScan:
             for number in self._segments():
                 for extent in self._extents(number):
                     # Since the extents were listed, their file may have been merged or pruned.
-                    if not self._is_intact(number, extent) and extent in self._extents(number):
+                    if not self._is_intact(number, extent, logging.DEBUG) and extent in self._extents(number):
                         self._verify(number, extent)
                     yield extent.size
                 yield 0
@@ -271,13 +271,15 @@ class IntegrityScan:
             self._base_files[base.listing] = reader.files
         return [base.listing, *self._base_files[base.listing]]
 
-    def _is_intact(self, number: int, extent: _Extent) -> bool:
+    def _is_intact(self, number: int, extent: _Extent, log_level: int = logging.INFO) -> bool:
         """Return whether ``extent`` is undamaged, or its damage has already been reported."""
         if (number, extent.path) in self._known:
             return True
         # A file that is read as a whole must not be longer either.
         end = extent.offset + extent.size + (0 if extent.path.startswith("chunks/") else 1)
-        data = _read_or_none(lambda: self._store.read_slice(self._name, extent.path, extent.offset, end))
+        data = _read_or_none(
+            lambda: self._store.read_slice(self._name, extent.path, extent.offset, end), log_level
+        )
         return data is not None and hashlib.sha256(data).hexdigest() == extent.sha256
 
     def _verify(self, number: int, extent: _Extent) -> None:

@@ -616,6 +616,19 @@ def test_small_chunks_are_merged(
     harness.check()
 
 
+def test_chunks_that_are_merged_during_the_scan_are_not_logged_as_missing(
+    harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(manifest_writer, "MAX_SEGMENT_ROUNDS", 10)
+    monkeypatch.setattr(scan, "VERIFIED_BYTES_PER_S", scan.MIN_READ_COST_BYTES // 8)
+    caplog.set_level("INFO", scan.logger.name)
+    queue = harness.logs.declare("orders")
+    for number in range(40):
+        queue.publish(b"%d" % number)
+        harness.round()
+    assert "is missing" not in caplog.text
+
+
 def test_a_chunk_that_is_lost_before_its_merge_becomes_a_gap(
     harness: ArchiverHarness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
