@@ -102,4 +102,4 @@ def test_ordinary_values_are_not_masked(body: str) -> None:
 
 def test_deeply_nested_json_is_still_masked_as_json() -> None:
     body = '{"padding":' + "[" * 1500 + "]" * 1500 + ',"card":4.111111111111111E15}'
-    assert "4.1111" not in Mask(("pattern:card",)).apply_to_body(body)
+    assert "4.1111" not in Mask(frozenset({"pattern:card"})).apply_to_body(body)
