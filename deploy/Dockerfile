@@ -14,7 +14,7 @@ RUN --mount=type=secret,id=ca-bundle \
 COPY compile_engine.py .
 COPY brokers/__init__.py brokers/
 COPY brokers/system brokers/system
-COPY brokers/text/__init__.py brokers/text/ages.py brokers/text/client_data.py brokers/text/content_encoding.py brokers/text/
+COPY brokers/text/__init__.py brokers/text/ages.py brokers/text/client_data.py brokers/text/content_encoding.py brokers/text/json_input.py brokers/text/
 COPY brokers/text/sensitive_values.py brokers/text/
 COPY brokers/text/patterns brokers/text/patterns
 COPY brokers/embedded/__init__.py brokers/embedded/
