@@ -14,15 +14,16 @@ from brokers.system.tls import CIPHERS, create_client_context
 from tests.cluster.test_tls import Authority
 
 HANDSHAKE = """
-import socket, ssl, sys, threading
+import socket, ssl, sys
+from concurrent.futures import ThreadPoolExecutor
 ca, certificate, key, host = sys.argv[1:]
 {create_context}
 server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 server.load_cert_chain(certificate, key)
 near, far = socket.socketpair()
-threading.Thread(target=server.wrap_socket, args=(far.dup(), True), daemon=True).start()
+ThreadPoolExecutor(1).submit(server.wrap_socket, far, server_side=True)
 try:
-    context.wrap_socket(near, server_hostname=host)
+    context.wrap_socket(near, server_hostname=host).close()
     print("accepted")
 except ssl.SSLCertVerificationError as error:
     print(error.verify_message)
