@@ -52,7 +52,7 @@ class ReadOnlyAdmin(ReadOnly, admin.ModelAdmin):
 
 
 class RecordOwnerAdmin(admin.ModelAdmin):
-    """Lets an object be deleted together with its read-only records, which nobody may delete separately."""
+    """Allows deleting an object together with its read-only records, which cannot be deleted separately."""
 
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> Any:
         deleted, counts, missing_permissions, protected = super().get_deleted_objects(objs, request)
