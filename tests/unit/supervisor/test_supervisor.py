@@ -19,6 +19,11 @@ from brokers.embedded.supervisor.supervisor import StartFailed, StopRequested, S
 from tests.timeouts import WAIT_TIMEOUT_S
 
 SLEEP_SCRIPT = "import signal; print('up', flush=True); signal.pause()"
+AWAIT_SIGTERM_SCRIPT = (
+    "import signal; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]); print('up', flush=True)\n"
+    "signal.sigwait([signal.SIGTERM])\n"
+)
+"""A Python handler would never run if the signal arrived just before ``signal.pause``."""
 IGNORE_SIGTERM_SCRIPT = (
     "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('up', flush=True)\n"
     "while True: signal.pause()"
@@ -30,7 +35,7 @@ SPAWN_CHILD_SCRIPT = (
 )
 
 
-def script(name: str, code: str, grace: float = 10.0) -> ProcessSpec:
+def script(name: str, code: str, grace: float = WAIT_TIMEOUT_S) -> ProcessSpec:
     return ProcessSpec(name, (sys.executable, "-c", code), grace_period_s=grace)
 
 
@@ -163,10 +168,7 @@ def test_backoff_resets_after_stable_uptime(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_stop_terminates_gracefully_without_restart(tmp_path: Path) -> None:
-    graceful_script = (
-        "import signal, sys; signal.signal(signal.SIGTERM, lambda *_: sys.exit(print('bye'))); "
-        + SLEEP_SCRIPT
-    )
+    graceful_script = AWAIT_SIGTERM_SCRIPT + "print('bye')"
 
     async def scenario(supervisor: Supervisor) -> None:
         child = await supervisor.start(script("node1", graceful_script))
@@ -237,15 +239,11 @@ def test_child_processes_are_terminated_with_program(tmp_path: Path, how: str) -
 def test_programs_are_stopped_concurrently(tmp_path: Path) -> None:
     """Each program waits for the other to receive SIGTERM, so a sequential stop would hang."""
     files = [tmp_path / "one", tmp_path / "two"]
-    code = (
-        "import pathlib, signal, sys, time\n"
+    code = AWAIT_SIGTERM_SCRIPT + (
+        "import pathlib, time\n"
         "mine, other = map(pathlib.Path, {paths})\n"
-        "def leave(*_):\n"
-        "    mine.touch()\n"
-        "    while not other.exists(): time.sleep(0.005)\n"
-        "    sys.exit()\n"
-        "signal.signal(signal.SIGTERM, leave); print('up', flush=True)\n"
-        "while True: signal.pause()"
+        "mine.touch()\n"
+        "while not other.exists(): time.sleep(0.005)"
     )
 
     async def scenario(supervisor: Supervisor) -> None:
