@@ -56,12 +56,8 @@ class AddUserForm(VHostLimitForm, AdminUserCreationForm):
     pass
 
 
-class ChangeUserForm(VHostLimitForm, UserChangeForm):
-    def clean_is_active(self) -> bool:
-        is_active: bool = self.cleaned_data["is_active"]
-        if self.instance == self.editor and not is_active:
-            raise forms.ValidationError(_("You cannot deactivate your own account."))
-        return is_active
+class ChangeUserForm(VHostLimitForm, user_management.LockoutGuardForm, UserChangeForm):
+    pass
 
 
 @admin.register(User)
@@ -151,7 +147,7 @@ class ConsoleUserAdmin(RecordOwnerAdmin, UserAdmin):
         """Deactivate the selected users, except the current user and users with more permissions."""
         other_users = users.exclude(username=request.user.get_username())
         if other_users.count() < users.count():
-            messages.error(request, _("You cannot deactivate your own account."))
+            messages.error(request, user_management.SELF_DEACTIVATION_MESSAGE)
         if other_users:
             self._set_active(request, other_users, active=False)
 
@@ -254,7 +250,7 @@ class RoleAdmin(admin.ModelAdmin):
     def _is_grantable(request: HttpRequest, role: Group | None) -> bool:
         return role is None or user_management.grantable_roles(request.user).contains(role)
 
-    @admin.display(description="virtual hosts")
+    @admin.display(description="virtual hosts", ordering="limit__vhosts")
     def vhosts(self, group: Group) -> str:
         return group.limit.vhosts if hasattr(group, "limit") else "*"
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from allauth.mfa.models import Authenticator
 from allauth.mfa.signals import authenticator_removed
+from django import forms
 from django.contrib.auth.models import Group, Permission
 from django.contrib.auth.tokens import PasswordResetTokenGenerator
 from django.db.models import Q, QuerySet
@@ -13,8 +14,40 @@ from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.encoding import force_bytes
 from django.utils.http import urlsafe_base64_encode
+from django.utils.translation import gettext_lazy as lazy
 
+from brokers.framework.permissions.authorization import MANAGE
 from mqconsole.accounts.models import User
+from mqconsole.accounts.roles import permissions_named
+
+SELF_DEACTIVATION_MESSAGE: Final = lazy("You cannot deactivate your own account.")
+SELF_DEMOTION_MESSAGE: Final = lazy(
+    "You cannot remove your own permission to manage users. Ask another administrator."
+)
+
+
+class LockoutGuardForm(forms.ModelForm):
+    """Refuses changes by which ``editor`` would lose access to user management, possibly as the last one."""
+
+    editor: Any
+
+    def clean(self) -> None:
+        super().clean()
+        if self.instance != self.editor:
+            return
+        if not self.cleaned_data["is_active"]:
+            self.add_error("is_active", SELF_DEACTIVATION_MESSAGE)
+        elif "groups" in self.cleaned_data and not self._retains_manage_permission():
+            self.add_error("groups", SELF_DEMOTION_MESSAGE)
+
+    def _retains_manage_permission(self) -> bool:
+        data = self.cleaned_data
+        if data.get("is_superuser", self.instance.is_superuser):
+            return True
+        direct_permissions = data.get("user_permissions", self.instance.user_permissions.all())
+        # A role with this permission cannot be limited to virtual hosts, so any such role grants it.
+        is_granted = Q(pk__in=direct_permissions) | Q(group__in=data["groups"])
+        return permissions_named([MANAGE]).filter(is_granted).exists()
 
 
 class PasswordLinkTokenGenerator(PasswordResetTokenGenerator):

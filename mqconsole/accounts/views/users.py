@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any, Final
 
 from allauth.mfa.models import Authenticator
-from django import forms
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
 from django.db.models import Exists, OuterRef, Q
@@ -48,13 +47,14 @@ class UsersPage(BaseSettingsPage):
         return {"accounts": users[:MAX_USERS_SHOWN], "more": len(users) > MAX_USERS_SHOWN}
 
 
-class UserForm(forms.ModelForm):
+class UserForm(user_management.LockoutGuardForm):
     class Meta:
         model = User
         fields = ("username", "first_name", "last_name", "email", "groups", "is_active")
 
     def __init__(self, editor: Any, data: QueryDict | None = None, *, instance: User | None) -> None:
         super().__init__(data, instance=instance)
+        self.editor = editor
         self.fields["groups"].queryset = user_management.grantable_roles(editor)  # type: ignore[attr-defined]  # a choice field
 
 
@@ -105,9 +105,6 @@ class UserFormView(FormView):
         return redirect(escape_uri_path(request.path))
 
     def save(self, form: UserForm) -> HttpResponse:
-        if form.instance == self.request.user and not form.cleaned_data["is_active"]:
-            form.add_error("is_active", _("You cannot deactivate your own account."))
-            return self.show(form, 409)
         is_new = form.instance.pk is None
         if is_new:
             form.instance.set_unusable_password()

@@ -71,6 +71,27 @@ def test_users_cannot_lock_themselves_out(admin: Client) -> None:
     assert User.objects.get().is_active
 
 
+@pytest.mark.parametrize(
+    "page", ["/admin/accounts/user/{}/change/", "/clusters/local/settings/console-users/of/{}/"]
+)
+def test_users_cannot_remove_their_own_permission_to_manage_users(
+    admin: Client, row: Cluster, page: str
+) -> None:
+    User.objects.update(is_superuser=False)
+    user = User.objects.get()
+    roles = dict(Group.objects.values_list("name", "pk"))
+
+    def assign(*names: str) -> str:
+        form = {"username": user.username, "is_active": "on", "groups": [roles[name] for name in names]}
+        return admin.post(page.format(user.pk), form).text
+
+    assert "You cannot remove your own permission" in assign("operator")
+    assert "You cannot remove your own permission" in assign()
+    assert [role.name for role in user.groups.all()] == ["admin"]
+    assign("admin", "operator")
+    assert user.groups.count() == 2
+
+
 @pytest.mark.parametrize("name", BUILTIN_ROLES)
 def test_a_built_in_role_cannot_be_renamed_or_deleted(admin: Client, name: str) -> None:
     role = Group.objects.get(name=name)
