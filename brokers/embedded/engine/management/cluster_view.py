@@ -10,12 +10,11 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Reversible
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import islice, takewhile
 from math import ceil
-from typing import Any
 
 from brokers.embedded.engine.control import api
 from brokers.embedded.engine.control.protocol import Params, validate
@@ -98,8 +97,31 @@ STEP_PAUSE_S = 0.005
 JOIN_TIMEOUT_S = 60.0
 """A new node is shown as joining for at most this long."""
 INVALID_LOG_INTERVAL_S = 60.0
+MAX_UNSENT_REMOVALS = 10_000
+"""The stream of a watcher that is behind by more deleted queues ends, so that it reconnects for the full status."""
 
 _log = logging.getLogger(__name__)
+
+
+class _UnsentRemovals:
+    """The queues and nodes that were removed since one watcher's last update."""
+
+    def __init__(self) -> None:
+        self.nodes: set[str] = set()
+        self._queues: list[QueueKey] = []
+        self.has_overflowed = False
+
+    def add_queue(self, key: QueueKey) -> None:
+        if len(self._queues) < MAX_UNSENT_REMOVALS:
+            self._queues.append(key)
+        else:
+            self.has_overflowed = True
+
+    def take(self) -> api.Removals:
+        removals = api.Removals(queues=tuple(self._queues), nodes=tuple(self.nodes))
+        self._queues.clear()
+        self.nodes.clear()
+        return removals
 
 
 class ClusterRows(Component):
@@ -125,8 +147,8 @@ class ClusterRows(Component):
         """The version of each listed queue, oldest first, so that a watcher's update visits only the changes."""
         self._queues_version = 0
         """The version at which a queue was last added, changed or removed."""
-        self._removed: list[tuple[int, QueueKey]] = []
-        self._removed_nodes: list[tuple[int, str]] = []
+        self._unsent_removals: set[_UnsentRemovals] = set()
+        """One for each watcher."""
         self._joining: dict[int, float] = {}
         """The time until which each new node counts as joining."""
         self._reported: dict[int, Queue] = {}
@@ -359,7 +381,8 @@ class ClusterRows(Component):
         has_changed = bool(self._store_changed_rows(self._nodes, nodes))
         for gone in [node for node in self._nodes if node not in nodes]:
             _, row = self._nodes.pop(gone)
-            self._removed_nodes.append((self.version, row.name))
+            for unsent in self._unsent_removals:
+                unsent.nodes.add(row.name)
             has_changed = True
         has_changed = self._detect_queue_changes(live, required) or has_changed
         status = self._metadata_row(live), self._metadata.state.site.role
@@ -431,9 +454,9 @@ class ClusterRows(Component):
                 _, row = self._listed_queues.pop(group)
                 del self._changed_at[group]
                 if not self._has_listed_successor(row):
-                    self._removed.append((self.version, row.key))
+                    for unsent in self._unsent_removals:
+                        unsent.add_queue(row.key)
                     has_removed = True
-        del self._removed[:-10_000]
         changed = self._store_changed_rows(self._listed_queues, self._rows_of(groups, live))
         for group in changed:
             self._changed_at.pop(group, None)
@@ -628,24 +651,33 @@ class ClusterRows(Component):
         weight = 0 if validate(params.get("periodic", False), bool, "periodic") else 1
         self._watchers += weight
         self._is_watched |= self._watchers > 0
+        unsent = _UnsentRemovals()
         try:
             if self._is_running:
                 self._refresh_node(())  # The watcher compares the clock in the first update with its own.
-            async for change in self._stream_changes():
+            self._unsent_removals.add(unsent)
+            async for change in self._stream_changes(unsent):
                 yield change.to_wire()
         finally:
             self._watchers -= weight
+            self._unsent_removals.discard(unsent)
 
-    async def _stream_changes(self) -> AsyncIterator[api.StatusChange]:
+    async def _stream_changes(self, unsent: _UnsentRemovals) -> AsyncIterator[api.StatusChange]:
         sent_version = self.version
         yield self._full_change()
         while True:
             changed = self._changed
             if self.version == sent_version:
                 await changed.wait()
+            if unsent.has_overflowed:
+                _log.warning(
+                    "a watcher is behind by more than %d deleted queues; ending its stream, so that it reconnects",
+                    MAX_UNSENT_REMOVALS,
+                )
+                return
             before = sent_version
             sent_version = self.version
-            change = self._change_since(before)
+            change = self._change_since(before, unsent.take())
             has_removals = change.removed.queues or change.removed.nodes
             if change.nodes or change.queues or has_removals or self._status_version > before:
                 yield change
@@ -665,18 +697,15 @@ class ClusterRows(Component):
             answered_by=snapshot.answered_by,
         )
 
-    def _change_since(self, before: int) -> api.StatusChange:
-        changed_groups = _entries_after(self._changed_at.items(), before, 1)
+    def _change_since(self, before: int, removed: api.Removals) -> api.StatusChange:
+        newest_first = takewhile(lambda group: self._changed_at[group] > before, reversed(self._changed_at))
         return api.StatusChange(
             sequence=self.version,
             metadata=self._metadata_status,
             site_role=self._metadata.state.site.role,
             nodes=tuple(row for version, row in self._nodes.values() if version > before),
-            queues=tuple(self._listed_queues[group][1] for group, _ in changed_groups),
-            removed=api.Removals(
-                queues=tuple(key for _, key in _entries_after(self._removed, before, 0)),
-                nodes=tuple(name for version, name in self._removed_nodes if version > before),
-            ),
+            queues=tuple(self._listed_queues[group][1] for group in reversed(list(newest_first))),
+            removed=removed,
             has_links=self._scheduler.now() < self._poll_links_until,
         )
 
@@ -684,8 +713,3 @@ class ClusterRows(Component):
 def _is_row_of(info: QueueInfo | None, row: Queue) -> bool:
     """Return whether ``row`` is still that of a queue: it exists, and a standby has not renamed it."""
     return info is not None and info.type != DELAY_QUEUE and row.key == (info.vhost, info.name)
-
-
-def _entries_after(entries: Reversible[tuple[Any, Any]], version: int, index: int) -> list[tuple[Any, Any]]:
-    """Return the entries newer than ``version``. They must be sorted by their version, ``entry[index]``."""
-    return list(takewhile(lambda entry: entry[index] > version, reversed(entries)))[::-1]

@@ -17,7 +17,7 @@ from brokers.embedded.engine.node import site_guard
 from brokers.embedded.engine.node.queues.replicas import QueueReplica
 from tests.timeouts import WAIT_TIMEOUT_S
 from tests.unit import virtual_time
-from tests.unit.engine.node.harness import declare, node_with_queues
+from tests.unit.engine.node.harness import Broker, declare, node_with_queues, run_scenario
 
 POLL_COUNT = 7200
 """One hour of polls at half-second intervals."""
@@ -188,3 +188,29 @@ def test_only_a_lasting_wait_is_reported(
         await node.stop()
 
     virtual_time.run(run())
+
+
+def test_deleted_queues_are_remembered_only_for_watchers_that_have_not_received_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_view, "MAX_UNSENT_REMOVALS", 2)
+
+    async def scenario(broker: Broker) -> None:
+        view = broker.node.view
+        for name in "abc":
+            await declare(broker.node, name)
+        await view.sync_queues()
+        prompt = view.watch({})
+        slow = view.watch({})
+        for watcher in (prompt, slow):
+            assert len((await anext(watcher))["queues"]) == 3
+        for name in "abc":
+            await broker.call("delete_queue", vhost="/", name=name)
+            await view.sync_queues()
+            removed = (await anext(prompt))["removed"]["queues"]
+            assert [list(key) for key in removed] == [["/", name]]
+        # An update without the last deletion would leave that queue on the watcher's pages forever.
+        assert await anext(slow, None) is None
+        assert len(view._unsent_removals) == 1
+
+    run_scenario(tmp_path, scenario)
