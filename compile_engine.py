@@ -21,7 +21,7 @@ from typing import Final
 SOURCE_ROOT: Final = Path(__file__).resolve().parent
 ENGINE: Final = Path("brokers/embedded/engine")
 MODULES: Final = {
-    "core": "accounting histograms lease memory pacing peer_stream",
+    "core": "accounting columns histograms lease memory pacing peer_stream",
     "core/amqp": (
         "assembly channel confirms connection consumer frames limits prefetch routes scanner translation unacked"
     ),

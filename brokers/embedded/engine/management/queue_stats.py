@@ -8,6 +8,7 @@ twice a second (``find_due``), and only a few idle queues. One refresh builds at
 from __future__ import annotations
 
 import logging
+from array import array
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
@@ -27,13 +28,13 @@ from brokers.embedded.engine.control.rows import (
     ReplicaRole,
 )
 from brokers.embedded.engine.core.amqp.properties import TIMESTAMP, property_offset
+from brokers.embedded.engine.core.columns import downsample
 from brokers.embedded.engine.core.histograms import Measure
 from brokers.embedded.engine.core.messages.table_values import arguments_to_json
 from brokers.embedded.engine.core.metadata.policies import merge_policies
 from brokers.embedded.engine.core.metadata.topology import DELAY_QUEUE, QueueInfo
 from brokers.embedded.engine.core.queue.arguments import STREAM
 from brokers.embedded.engine.core.queue.entries import SettleOutcome
-from brokers.embedded.engine.core.queue.retention import downsample
 from brokers.embedded.engine.core.queue.settings import QueueSettings
 from brokers.embedded.engine.core.queue_protocol.leader import QueueLeader
 from brokers.embedded.engine.core.raft.records import UnreadableRecord
@@ -65,30 +66,33 @@ With more than 600 such queues on a node, old ages are therefore refreshed less 
 class LogGrowth:
     """Samples of the growth of a queue's log, used to express replica lag in bytes and seconds."""
 
-    __slots__ = ("_points",)
+    __slots__ = ("_indexes", "_sizes", "_times")
 
     def __init__(self) -> None:
-        self._points: list[tuple[int, int, float]] = []
-        """(log index, cumulative bytes, time), in ascending order."""
+        self._indexes = array("Q")
+        self._sizes = array("Q")
+        """The cumulative bytes up to each of the log indexes."""
+        self._times = array("d")
 
     def record(self, index: int, size: int, now: float) -> None:
         """Record that the log ends at ``index``, with ``size`` bytes written in total."""
-        if not self._points or self._points[-1][0] < index:
-            self._points.append((index, size, now))
-            downsample(self._points, MAX_LOG_SAMPLES)
+        if not self._indexes or self._indexes[-1] < index:
+            self._indexes.append(index)
+            self._sizes.append(size)
+            self._times.append(now)
+            downsample(MAX_LOG_SAMPLES, self._indexes, self._sizes, self._times)
 
     def lag(self, match: int, now: float) -> tuple[int | None, float | None]:
         """Return the lag of a replica at index ``match``, in bytes and in seconds.
 
         Both are lower bounds if the replica fell behind before the first sample.
         """
-        if not self._points:
+        if not self._indexes:
             return None, None
-        last, size, _ = self._points[-1]
-        if match >= last:
+        if match >= self._indexes[-1]:
             return 0, 0.0
-        at = bisect_right(self._points, match, key=itemgetter(0))
-        return size - self._points[max(0, at - 1)][1], now - self._points[at][2]
+        at = bisect_right(self._indexes, match)
+        return self._sizes[-1] - self._sizes[max(0, at - 1)], now - self._times[at]
 
 
 _log = logging.getLogger(__name__)

@@ -71,10 +71,10 @@ def test_journal_index_finds_merges_and_prunes_ranges() -> None:
     assert index.find_ranges(4, 5) == [JournalRange(19, 19, 3, 5), JournalRange(22, 22, 4, 6)]
     index.trim_below(20)
     assert index.find_ranges(0, 5) == [JournalRange(22, 22, 4, 6)]
-    assert list(JournalIndex.load(index.to_ints())) == list(index)
-    assert JournalIndex.load(index.to_ints()).last == index.last == 37
-    assert len(JournalIndex.load([])) == 0
-    assert JournalIndex.load([]).last == 0
+    assert list(JournalIndex(index.to_ints())) == list(index)
+    assert JournalIndex(index.to_ints()).last == index.last == 37
+    assert len(JournalIndex([])) == 0
+    assert JournalIndex([]).last == 0
 
     for n in range(10, 2 * MAX_RANGES):
         index.add(10 + 3 * n, n, n + 2)

@@ -7,6 +7,7 @@ crash loses the last second of events.
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from enum import IntEnum
 from struct import Struct, error
 from typing import Final, NamedTuple
 
+from brokers.embedded.engine.core.columns import drop_first, interleave
 from brokers.embedded.engine.core.queue.entries import JOURNAL, Run, SettleOutcome
 
 _head = Struct(">BQQQQQHI")
@@ -223,61 +225,57 @@ class JournalIndex:
     links to its predecessor, so a range stores only its first and last index.
     """
 
-    __slots__ = ("_ranges", "last")
+    __slots__ = ("_firsts", "_highs", "_lasts", "_lows", "last")
 
-    def __init__(self, ranges: Iterable[JournalRange] = (), last: int = 0) -> None:
-        self._ranges = list(ranges)
-        self.last = last
+    def __init__(self, ints: Iterable[int] = ()) -> None:
+        values = array("Q", ints)
+        self.last = values[0] if values else 0
         """Log index of the latest delivery journal entry, or 0 if there is none."""
+        self._firsts = values[1::4]
+        self._lasts = values[2::4]
+        self._lows = values[3::4]
+        self._highs = values[4::4]
 
     def __iter__(self) -> Iterator[JournalRange]:
-        return iter(self._ranges)
+        return map(JournalRange, self._firsts, self._lasts, self._lows, self._highs, strict=True)
 
     def __bool__(self) -> bool:
-        return bool(self._ranges)
+        return bool(self._firsts)
 
     def __len__(self) -> int:
-        return len(self._ranges)
+        return len(self._firsts)
 
     def add(self, index: int, low: int, high: int) -> None:
         """Add the journal entry at log ``index``, which covers positions within [low, high)."""
         self.last = index
-        ranges = self._ranges
-        ranges.append(JournalRange(index, index, low, high))
-        if len(ranges) > MAX_RANGES:
-            # Merging the oldest ones would make one range of most of a day, which every lookup would have to read.
-            pairs = sorted(
-                [(ranges[at + 1].last - ranges[at].first, at) for at in range(0, len(ranges) - 1, 2)]
-            )
-            for at in sorted([at for _, at in pairs[: MAX_RANGES // 4]], reverse=True):
-                older = ranges[at]
-                newer = ranges.pop(at + 1)
-                ranges[at] = JournalRange(
-                    older.first, newer.last, min(older.low, newer.low), max(older.high, newer.high)
-                )
+        self._firsts.append(index)
+        self._lasts.append(index)
+        self._lows.append(low)
+        self._highs.append(high)
+        if len(self._firsts) > MAX_RANGES:
+            self._merge_shortest_ranges()
+
+    def _merge_shortest_ranges(self) -> None:
+        # Merging the oldest ones would make one range of most of a day, which every lookup would have to read.
+        pairs = sorted([(self._lasts[at + 1] - self._firsts[at], at) for at in range(0, len(self) - 1, 2)])
+        for at in sorted([at for _, at in pairs[: MAX_RANGES // 4]], reverse=True):
+            del self._firsts[at + 1]
+            del self._lasts[at]
+            self._lows[at] = min(self._lows[at], self._lows.pop(at + 1))
+            self._highs[at] = max(self._highs[at], self._highs.pop(at + 1))
 
     def find_ranges(self, first: int, end: int) -> list[JournalRange]:
         """Return the ranges of journal entries that may cover message positions [first, end), in log order."""
         return [
-            journal_range
-            for journal_range in self._ranges
-            if journal_range.low < end and journal_range.high > first
+            JournalRange(self._firsts[at], self._lasts[at], low, high)
+            for at, (low, high) in enumerate(zip(self._lows, self._highs, strict=True))
+            if low < end and high > first
         ]
 
     def trim_below(self, index: int) -> None:
         """Forget the delivery journal entries below log ``index``, after the log was compacted."""
-        offset = bisect_left(self._ranges, index, key=lambda journal_range: journal_range.last)
-        del self._ranges[:offset]
+        drop_first(bisect_left(self._lasts, index), self._firsts, self._lasts, self._lows, self._highs)
 
-    def to_ints(self) -> list[int]:
-        """Serialize to integers for a snapshot."""
-        return [self.last, *(value for journal_range in self._ranges for value in journal_range)]
-
-    @classmethod
-    def load(cls, ints: list[int]) -> JournalIndex:
-        """Deserialize the output of ``to_ints``. An empty list gives an empty index."""
-        if not ints:
-            return cls()
-        last, *rest = ints
-        columns = (rest[0::4], rest[1::4], rest[2::4], rest[3::4])
-        return cls([JournalRange(*values) for values in zip(*columns, strict=True)], last)
+    def to_ints(self) -> array[int]:
+        """Serialize the index to integers that the constructor accepts."""
+        return array("Q", [self.last]) + interleave(self._firsts, self._lasts, self._lows, self._highs)

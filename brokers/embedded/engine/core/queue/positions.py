@@ -7,6 +7,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from brokers.embedded.engine.core.columns import drop_first, interleave
+
 RUN_BYTES: Final = 40
 """The memory in bytes of one item of a ``PositionIndex``, which covers consecutive similar entries."""
 
@@ -40,11 +42,11 @@ class PositionIndex:
         self._entries = values[4::5]
         """The number of entries in each group of similar publish entries."""
 
-    def to_ints(self, position: int = 0) -> list[int]:
+    def to_ints(self, position: int = 0) -> array[int]:
         """Serialize the index from message ``position`` onward to integers that the constructor accepts."""
         first = max(0, bisect_right(self._bases, position) - 1)
         columns = self._bases, self._indexes, self._strides, self._counts, self._entries
-        return [value for run in zip(*(column[first:] for column in columns), strict=True) for value in run]
+        return interleave(*[column[first:] for column in columns])
 
     def columns(self, first: int, end: int) -> list[array[int]]:
         """Return the bases, log indexes, strides, message counts and entry counts for positions [first, end)."""
@@ -125,6 +127,4 @@ class PositionIndex:
     def trim(self, position: int) -> None:
         """Drop the parts of the index that cover only messages below ``position``."""
         first_kept = bisect_right(self._bases, position) - 1
-        if first_kept > 0:
-            for column in (self._bases, self._indexes, self._strides, self._counts, self._entries):
-                del column[:first_kept]
+        drop_first(first_kept, self._bases, self._indexes, self._strides, self._counts, self._entries)

@@ -7,21 +7,15 @@ replicas. Each replica decides independently what to retain.
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from operator import itemgetter
 from typing import Final, Literal, NamedTuple
+
+from brokers.embedded.engine.core.columns import downsample, drop_first, interleave
 
 HistoryLimit = Literal["none", "size", "age", "disk", "memory", "backlog", "unknown"]
 """The limit that determines the start of a history. With ``backlog``, an unsettled message extends it."""
-
-
-def downsample[Point](points: list[Point], max_points: int) -> None:
-    """Reduce samples that exceed ``max_points``: drop every second one of the older half, but keep the first."""
-    if len(points) > max_points:
-        half = max_points // 2
-        points[:half] = points[:half:2]
-
 
 MARK_INTERVAL_BYTES = 8 << 20
 MARK_INTERVAL_MS = 10_000
@@ -40,32 +34,39 @@ class RetentionMark(NamedTuple):
 class RetentionMarks:
     """Periodic samples of a queue's log, which map age and size limits to message positions."""
 
-    __slots__ = ("_marks", "total")
+    __slots__ = ("_positions", "_sizes", "_stamps", "total")
 
-    def __init__(self, marks: Iterable[RetentionMark] = (), total: int = 0) -> None:
-        self._marks = list(marks)
+    def __init__(self, ints: Iterable[int] = (), total: int = 0) -> None:
+        values = array("Q", ints)
+        self._positions = values[0::3]
+        self._sizes = values[1::3]
+        self._stamps = values[2::3]
         self.total = total
         """The total number of bytes ever published."""
 
     def __iter__(self) -> Iterator[RetentionMark]:
-        return iter(self._marks)
+        return map(self._get_mark, range(len(self)))
 
     def __bool__(self) -> bool:
-        return bool(self._marks)
+        return bool(self._positions)
 
     def __len__(self) -> int:
-        return len(self._marks)
+        return len(self._positions)
+
+    def _get_mark(self, offset: int) -> RetentionMark:
+        return RetentionMark(self._positions[offset], self._sizes[offset], self._stamps[offset])
 
     def publish(self, position: int, size: int, stamp: int) -> None:
         """Record that ``size`` bytes of messages were published starting at ``position``."""
-        last = self._marks[-1] if self._marks else None
         if (
-            last is None
-            or self.total - last.size >= MARK_INTERVAL_BYTES
-            or stamp - last.stamp >= MARK_INTERVAL_MS
+            not self._positions
+            or self.total - self._sizes[-1] >= MARK_INTERVAL_BYTES
+            or stamp - self._stamps[-1] >= MARK_INTERVAL_MS
         ):
-            self._marks.append(RetentionMark(position, self.total, stamp))
-            downsample(self._marks, MAX_RETENTION_MARKS)
+            self._positions.append(position)
+            self._sizes.append(self.total)
+            self._stamps.append(stamp)
+            downsample(MAX_RETENTION_MARKS, self._positions, self._sizes, self._stamps)
         self.total += size
 
     def keep_from(self, max_bytes: int, max_age: int, now: int) -> int | None:
@@ -73,7 +74,7 @@ class RetentionMarks:
 
         The result is rounded down to a sample, so slightly more is retained than the limits require.
         """
-        if max_bytes <= 0 or max_age <= 0 or not self._marks or self._marks[-1].stamp <= now - max_age:
+        if max_bytes <= 0 or max_age <= 0 or not self._stamps or self._stamps[-1] <= now - max_age:
             return None
         return self.oldest_within(max_bytes, max_age, now)
 
@@ -81,7 +82,7 @@ class RetentionMarks:
         """Return the first position to retain like ``keep_from``, but keep all messages since the last sample."""
         by_size, by_age = self._count_exceeding(max_bytes, max_age, now)
         offset = max(by_size, by_age, 1) - 1
-        return self._marks[offset].position if self._marks else 0
+        return self._positions[offset] if self._positions else 0
 
     def find_limit(self, max_bytes: int, max_age: int, now: int) -> HistoryLimit:
         """Return the limit that decides the result of ``keep_from``, or ``none`` if neither is reached."""
@@ -92,46 +93,39 @@ class RetentionMarks:
 
     def _count_exceeding(self, max_bytes: int, max_age: int, now: int) -> tuple[int, int]:
         """Return the numbers of samples beyond the size limit, and beyond the age limit."""
-        by_size = bisect_right(self._marks, self.total - max_bytes, key=lambda mark: mark.size)
-        by_age = bisect_right(self._marks, now - max_age, key=lambda mark: mark.stamp)
+        by_size = bisect_right(self._sizes, self.total - max_bytes)
+        by_age = bisect_right(self._stamps, now - max_age)
         return by_size, by_age
 
     def first_after(self, position: int) -> RetentionMark | None:
         """Return the first retention sample after message ``position``, or None."""
-        offset = bisect_right(self._marks, position, key=lambda mark: mark.position)
-        return self._marks[offset] if offset < len(self._marks) else None
+        offset = bisect_right(self._positions, position)
+        return self._get_mark(offset) if offset < len(self._positions) else None
 
     def at_time(self, stamp: int) -> RetentionMark | None:
         """Return the last retention sample at or before ``stamp`` (ms), or else the first one.
 
         Return None if there are none.
         """
-        if not self._marks:
+        if not self._stamps:
             return None
-        return self._marks[max(0, bisect_right(self._marks, stamp, key=lambda mark: mark.stamp) - 1)]
+        return self._get_mark(max(0, bisect_right(self._stamps, stamp) - 1))
 
     def mean_message_bytes(self, end: int, first: int = 0) -> float:
         """Return the average message size from the last retention sample at or before ``first`` up to ``end``."""
-        if not self._marks:
+        if not self._positions:
             return 0.0
-        mark = self._marks[max(0, bisect_right(self._marks, first, key=lambda mark: mark.position) - 1)]
-        return (self.total - mark.size) / (end - mark.position) if mark.position < end else 0.0
+        offset = max(0, bisect_right(self._positions, first) - 1)
+        position = self._positions[offset]
+        return (self.total - self._sizes[offset]) / (end - position) if position < end else 0.0
 
     def trim_below(self, position: int) -> None:
         """Drop the retention samples that cover only messages below ``position``."""
-        offset = bisect_right(self._marks, position, key=lambda mark: mark.position) - 1
-        if offset > 0:
-            del self._marks[:offset]
+        drop_first(bisect_right(self._positions, position) - 1, self._positions, self._sizes, self._stamps)
 
-    def to_ints(self) -> list[int]:
-        """Serialize to integers for a snapshot."""
-        return [value for mark in self._marks for value in mark]
-
-    @classmethod
-    def load(cls, ints: list[int], total: int) -> RetentionMarks:
-        """Deserialize the output of ``to_ints``."""
-        triples = zip(ints[0::3], ints[1::3], ints[2::3], strict=True)
-        return cls([RetentionMark(*triple) for triple in triples], total)
+    def to_ints(self) -> array[int]:
+        """Serialize the samples to integers that the constructor accepts."""
+        return interleave(self._positions, self._sizes, self._stamps)
 
 
 SAMPLE_INTERVAL_BYTES = 1 << 20
@@ -147,19 +141,21 @@ class LogSize:
     the log without any publish. ``total`` is the size of all entries ever applied.
     """
 
-    __slots__ = ("_points", "total")
+    __slots__ = ("_indexes", "_sizes", "total")
 
-    def __init__(self, total: int = 0, points: Iterable[tuple[int, int]] = ()) -> None:
+    def __init__(self, ints: Iterable[int] = (), total: int = 0) -> None:
+        values = array("Q", ints)
+        self._indexes = values[0::2]
+        self._sizes = values[1::2]
+        """The bytes of all entries before each of the log indexes."""
         self.total = total
-        self._points = list(points)
-        """(log index, bytes of all entries before it), ascending."""
 
     def add(self, index: int, payload_bytes: int) -> None:
         """Count the entry at log ``index``."""
-        points = self._points
-        if not points or self.total - points[-1][1] >= SAMPLE_INTERVAL_BYTES:
-            points.append((index, self.total))
-            downsample(points, MAX_POINTS)
+        if not self._sizes or self.total - self._sizes[-1] >= SAMPLE_INTERVAL_BYTES:
+            self._indexes.append(index)
+            self._sizes.append(self.total)
+            downsample(MAX_POINTS, self._indexes, self._sizes)
         self.total += RECORD_OVERHEAD_BYTES + payload_bytes
 
     def bytes_before(self, index: int) -> int:
@@ -167,22 +163,14 @@ class LogSize:
 
         For an index that was already trimmed, the result is too high.
         """
-        points = self._points
-        if not points:
+        if not self._sizes:
             return self.total
-        return points[max(0, bisect_right(points, index, key=itemgetter(0)) - 1)][1]
+        return self._sizes[max(0, bisect_right(self._indexes, index) - 1)]
 
     def trim_below(self, index: int) -> None:
         """Drop the samples that are needed only for entries below ``index``."""
-        offset = bisect_right(self._points, index, key=itemgetter(0)) - 1
-        if offset > 0:
-            del self._points[:offset]
+        drop_first(bisect_right(self._indexes, index) - 1, self._indexes, self._sizes)
 
-    def to_ints(self) -> list[int]:
-        """Serialize the samples to integers for a snapshot."""
-        return [value for point in self._points for value in point]
-
-    @classmethod
-    def load(cls, total: int, ints: list[int]) -> LogSize:
-        """Deserialize the output of ``to_ints``."""
-        return cls(total, zip(ints[0::2], ints[1::2], strict=True))
+    def to_ints(self) -> array[int]:
+        """Serialize the samples to integers that the constructor accepts."""
+        return interleave(self._indexes, self._sizes)

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from brokers.embedded.engine.core.columns import interleave
 from brokers.embedded.engine.core.messages.table_values import Arguments, to_compact_json
 from brokers.embedded.engine.core.queue import entries, offsets, source_entries
 from brokers.embedded.engine.core.queue.deduplication import DeduplicationCache
@@ -673,16 +674,16 @@ class QueueState:
         retried = sorted(self.retries)
         columns = [
             self.settled.to_ints(),
-            array("Q", self.index.to_ints()),
-            _interleave(counted, map(self.counts.__getitem__, counted)),
-            _interleave(dying, *zip(*map(self.dying.__getitem__, dying), strict=True)),
-            _interleave(retried, *zip(*map(self.retries.__getitem__, retried), strict=True)),
-            array("Q", self.marks.to_ints()),
-            array("Q", self.journals.to_ints()),
+            self.index.to_ints(),
+            interleave(counted, map(self.counts.__getitem__, counted)),
+            interleave(dying, *zip(*map(self.dying.__getitem__, dying), strict=True)),
+            interleave(retried, *zip(*map(self.retries.__getitem__, retried), strict=True)),
+            self.marks.to_ints(),
+            self.journals.to_ints(),
             array("Q", self.moved.to_ints()),
             self.keys.to_ints(),
             array("Q", [] if self.priorities is None else self.priorities.to_ints()),
-            array("Q", self.log.to_ints()),
+            self.log.to_ints(),
         ]
         head = self._build_header([len(column) for column in columns])
         text = to_compact_json(msgspec.to_builtins(head)).encode()
@@ -795,9 +796,9 @@ class QueueState:
         state.deferred = [
             DeferredSettlements(index, size, IntervalSet(0, runs)) for index, size, runs in head.deferred
         ]
-        state.marks = RetentionMarks.load(marks, head.marked)
-        state.log = LogSize.load(head.logged, log)
-        state.journals = JournalIndex.load(journals)
+        state.marks = RetentionMarks(marks, head.marked)
+        state.log = LogSize(log, head.logged)
+        state.journals = JournalIndex(journals)
         state.moved = MovedMessages.load(head.moved, moved)
         state.counts = dict(zip(counts[0::2], counts[1::2], strict=True))
         state.origins = dict(head.origins)
@@ -830,15 +831,6 @@ Applied = (
     | int
 )
 """The result of applying an entry."""
-
-
-def _interleave(*columns: Iterable[int]) -> array[int]:
-    """Interleave integer sequences of equal length into one row-major array."""
-    arrays = [array("Q", column) for column in columns]
-    rows = array("Q", bytes(8 * len(arrays) * len(arrays[0])))
-    for column_index, column in enumerate(arrays):
-        rows[column_index :: len(arrays)] = column
-    return rows
 
 
 def _remove_range[Value](table: dict[int, Value], first: int, end: int) -> int:

@@ -82,7 +82,7 @@ def replicated_state(state: QueueState) -> dict[str, Any]:
         "settled_total": state.settled_total,
         "copies": sorted(state.copies.to_list()),
         "settled": settled,
-        "entries": state.index.to_ints(unmoved) if unmoved < state.next_position else [],
+        "entries": state.index.to_ints(unmoved).tolist() if unmoved < state.next_position else [],
         "moved": [(p.first, p.end, p.entry, p.slot) for places in state.moved.by_entry() for p in places],
         "origins": list(state.origins.items()),
         "flags": state.flags,
