@@ -17,7 +17,12 @@ from brokers.embedded.engine.core.client import (
 )
 from brokers.embedded.engine.core.metadata import commands, events
 from brokers.embedded.engine.core.metadata.state_machine import Result
-from brokers.embedded.engine.core.metadata.topology import CONSOLE_VHOST, Exchange, QueueInfo
+from brokers.embedded.engine.core.metadata.topology import (
+    CONSOLE_VHOST,
+    PREDECLARED_EXCHANGES,
+    Exchange,
+    QueueInfo,
+)
 from brokers.embedded.engine.core.recent import RecentDict
 from brokers.embedded.engine.node.listeners.action_log import ActionLog
 from brokers.embedded.engine.node.observers import observer
@@ -85,7 +90,8 @@ class ClientActivity:
             elif isinstance(event, events.VHostDeleted):
                 remember("deleted", "vhost", "", event.name)
             for item in getattr(event, "removed", ()):
-                if isinstance(item, Exchange):
+                # A predeclared exchange exists whenever its virtual host does, so it explains no refusal.
+                if isinstance(item, Exchange) and item.name not in PREDECLARED_EXCHANGES:
                     remember("deleted", "exchange", item.vhost, item.name)
         match proposal.command:
             case commands.SetUser(user):
