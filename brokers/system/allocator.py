@@ -12,7 +12,8 @@ from brokers.system.process_options import ProcessOption, set_process_option
 
 MMAP_THRESHOLD_BYTES: Final = 128 << 10
 """glibc's initial value. Larger buffers would fragment the heap, because small blocks settle between them."""
-TRIM_INTERVAL_S: Final = 60.0
+TRIM_INTERVAL_S: Final = 10.0
+"""A busy process touches its free pages again at a rate of megabytes per minute, and releasing them is cheap."""
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8

@@ -23,14 +23,13 @@ from brokers.embedded.engine.json_log import create_formatter
 from brokers.embedded.engine.management.reading.id_indexer import UPDATE_INTERVAL_S
 from brokers.embedded.engine.node.heap import (
     RECLAIM_INTERVAL_S,
-    SMALL_HEAP_TRIM_INTERVAL_S,
     HeapReclaimer,
     trim_small_heap,
 )
 from brokers.embedded.engine.node_process import Node
 from brokers.embedded.engine.safe_log import RateLimit
 from brokers.embedded.engine.storage.errors import StorageError
-from brokers.system.allocator import use_one_arena
+from brokers.system.allocator import TRIM_INTERVAL_S, use_one_arena
 from brokers.system.environment import env
 from brokers.system.files import raise_open_file_limit
 
@@ -85,7 +84,7 @@ async def serve(config: ClusterConfig, me: NodeConfig) -> int:
         print(f"{me.name} cannot start: {error}", file=sys.stderr)
         return 2
     node.scheduler.periodic_work.append((HeapReclaimer().reclaim, RECLAIM_INTERVAL_S))
-    node.scheduler.periodic_work.append((trim_small_heap, SMALL_HEAP_TRIM_INTERVAL_S))
+    node.scheduler.periodic_work.append((trim_small_heap, TRIM_INTERVAL_S))
     node.scheduler.periodic_work.append((node.id_indexer.update, UPDATE_INTERVAL_S))
     maintenance: asyncio.Task[None] | None = None
     try:

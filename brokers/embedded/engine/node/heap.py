@@ -9,8 +9,6 @@ from typing import Final
 from brokers.system.allocator import trim_heap
 
 RECLAIM_INTERVAL_S: Final = 60.0
-SMALL_HEAP_TRIM_INTERVAL_S: Final = 10.0
-"""Large messages leave freed pages behind at a rate of megabytes per minute, and releasing them is cheap."""
 MIN_GROWTH_BLOCKS: Final = 5_000
 MAX_SMALL_HEAP_BLOCKS: Final = 750_000
 """An idle node has about 250,000 blocks."""
