@@ -5,6 +5,9 @@ from __future__ import annotations
 import pytest
 
 from brokers.domain.refusals import is_recurring
+from brokers.embedded.engine.core.metadata import commands, events
+from brokers.embedded.engine.core.metadata.state_machine import Result
+from brokers.embedded.engine.core.metadata.topology import Exchange
 from brokers.embedded.engine.node.listeners.client_activity import ClientActivity
 from brokers.embedded.engine.node.listeners.refusals import RETENTION_S, Client, Refusals, classify
 
@@ -74,3 +77,12 @@ def test_only_a_continuing_fault_is_an_incident(reason: str, pauses_s: list[int]
         table.record(Client("host", "shop"), "error", reason)
         table.now_s += pause_s
     assert is_recurring(*table.report()) is is_incident
+
+
+def test_a_deleted_virtual_host_leaves_only_the_exchanges_of_applications_in_the_changes() -> None:
+    activity = ClientActivity(float)
+    exchanges = [Exchange("shop", name) for name in ("amq.direct", "orders")]
+    result = Result(events=(events.VHostDeleted("shop", exchanges),))
+    activity.on_change(commands.Proposal(commands.DeleteVhost("shop")), result)
+    assert activity.find_change("not_found", "app", "shop", "exchange", "orders") is not None
+    assert activity.find_change("not_found", "app", "shop", "exchange", "amq.direct") is None
