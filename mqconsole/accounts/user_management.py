@@ -45,8 +45,8 @@ class LockoutGuardForm(forms.ModelForm):
         if data.get("is_superuser", self.instance.is_superuser):
             return True
         direct_permissions = data.get("user_permissions", self.instance.user_permissions.all())
-        # A role with this permission cannot be limited to virtual hosts, so any such role grants it.
-        is_granted = Q(pk__in=direct_permissions) | Q(group__in=data["groups"])
+        # A role that is limited to some queues does not grant this permission.
+        is_granted = Q(pk__in=direct_permissions) | Q(group__in=data["groups"].filter(limit=None))
         return permissions_named([MANAGE]).filter(is_granted).exists()
 
 

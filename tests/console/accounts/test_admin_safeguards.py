@@ -11,10 +11,10 @@ from django.test import Client
 from django.utils import timezone
 
 from brokers.framework.permissions.authorization import MANAGE
-from brokers.models import Cluster
+from brokers.models import Cluster, RoleLimit
 from monitoring.models import Alert
 from mqconsole.accounts.models import ApiToken, User
-from mqconsole.accounts.roles import BUILTIN_ROLES
+from mqconsole.accounts.roles import BUILTIN_ROLES, permissions_named
 from tests.console.notification_factories import fire_alert
 
 CONFIRMATION = {"post": "yes"}
@@ -79,6 +79,9 @@ def test_users_cannot_remove_their_own_permission_to_manage_users(
 ) -> None:
     User.objects.update(is_superuser=False)
     user = User.objects.get()
+    limited_role = Group.objects.create(name="limited")
+    limited_role.permissions.set(permissions_named([MANAGE]))
+    RoleLimit.objects.create(role=limited_role, vhosts="shop")
     roles = dict(Group.objects.values_list("name", "pk"))
 
     def assign(*names: str) -> str:
@@ -86,6 +89,7 @@ def test_users_cannot_remove_their_own_permission_to_manage_users(
         return admin.post(page.format(user.pk), form).text
 
     assert "You cannot remove your own permission" in assign("operator")
+    assert "You cannot remove your own permission" in assign("limited")
     assert "You cannot remove your own permission" in assign()
     assert [role.name for role in user.groups.all()] == ["admin"]
     assign("admin", "operator")
