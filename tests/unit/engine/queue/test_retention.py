@@ -39,7 +39,8 @@ def test_the_indexes_of_a_busy_queue_take_less_than_200_kb_after_an_hour() -> No
     try:
         state = QueueState()
         for second in range(3600):
-            index, position = 10**6 + 100 * second, 10**7 + 1000 * second
+            index = 10**6 + 100 * second
+            position = 10**7 + 1000 * second
             state.marks.publish(position, SAMPLE_INTERVAL_BYTES, 10**12 + 1000 * second)
             state.log.add(index, SAMPLE_INTERVAL_BYTES)
             state.journals.add(index, position, position + 1000)
