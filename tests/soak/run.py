@@ -152,9 +152,13 @@ class Soak:
         for queue in call("snapshot")["queues"]:  # Earlier messages have no TTL, and would stay at the head.
             if queue["vhost"] == shop.VHOST and queue["type"] == "quorum":
                 call("purge_queue", {"vhost": shop.VHOST, "name": queue["name"]})
-        # Only one policy applies to a queue, and this one has its own.
-        policy |= {"name": "soak-shipping", "pattern": f"^{shop.SHIPPING}$", "priority": 1}
-        call("set_policy", {**policy, "definition": shop.SHIPPING_POLICY | history})
+        # Only one policy applies to a queue, so the demo's own policies must limit the history too.
+        for name, definition in (
+            (shop.SHIPPING, shop.SHIPPING_POLICY),
+            (shop.RECEIPTS, shop.RECEIPTS_POLICY),
+        ):
+            policy |= {"name": f"soak-{name}", "pattern": f"^{name}$", "priority": 1}
+            call("set_policy", {**policy, "definition": {**definition, **history}})
 
     def _manage(self, *arguments: str) -> str:
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("MQ_")}

@@ -20,6 +20,7 @@ from brokers.embedded.engine.node.listeners.action_log import (
     MAX_ROWS,
     OWNER_QUOTA,
     QUOTA_PERIOD_S,
+    RETENTION_S,
     ActionLog,
 )
 from brokers.embedded.engine.node.listeners.client_activity import LONG_LIVED_AFTER_S, ClientActivity
@@ -100,6 +101,24 @@ def test_a_consumer_above_the_quota_is_still_reported() -> None:
         activity.record("consumes", connection, QueueInfo("/", f"jobs-{group}", True, False, None, {}, group))
     summarized = [row.queue for row in activity.since(0) if row.is_summarized]
     assert summarized == [f"jobs-{APPLICATION_QUOTA}"]
+
+
+@pytest.mark.parametrize(("age_s", "is_retained"), [(RETENTION_S, True), (RETENTION_S + 1, False)])
+def test_a_consumer_above_the_quota_expires_like_a_listed_one(age_s: float, is_retained: bool) -> None:
+    clock = Mock(return_value=0.0)
+    activity = ClientActivity(clock)
+    connection = Mock(vhost="/", user="app", peer="a:1", client_properties={})
+    queues = [
+        QueueInfo("/", f"jobs-{group}", True, False, None, {}, group)
+        for group in range(APPLICATION_QUOTA + 2)
+    ]
+    for queue in queues[:-1]:
+        activity.record("consumes", connection, queue)
+    clock.return_value = age_s * 1000
+    activity.record("consumes", connection, queues[-1])
+    summarized = [row.queue for row in activity.since(0) if row.is_summarized]
+    assert (queues[-2].name in summarized) == is_retained
+    assert queues[-1].name in summarized
 
 
 @pytest.mark.parametrize("is_api", [False, True])

@@ -24,7 +24,7 @@ from brokers.embedded.engine.core.metadata.topology import (
     QueueInfo,
 )
 from brokers.embedded.engine.core.recent import RecentDict
-from brokers.embedded.engine.node.listeners.action_log import ActionLog
+from brokers.embedded.engine.node.listeners.action_log import RETENTION_S, ActionLog
 from brokers.embedded.engine.node.observers import observer
 from brokers.embedded.engine.safe_log import escape_field
 
@@ -270,5 +270,6 @@ class ClientActivity:
         is_listed = self._append(row, queue)
         entries[key] = row if is_listed else replace(row, is_summarized=True)
         entries.move_to_end(key)
-        if len(entries) > MAX_ENTRIES:
+        # The new entry ends the loop. An entry that is older than the log's rows has no reader.
+        while len(entries) > MAX_ENTRIES or at - next(iter(entries.values())).at > RETENTION_S:
             entries.popitem(last=False)
