@@ -8,7 +8,7 @@ from django import forms
 from django.contrib import admin, messages
 from django.contrib.auth.admin import UserAdmin
 from django.contrib.auth.forms import AdminUserCreationForm, UserChangeForm
-from django.contrib.auth.models import Group
+from django.contrib.auth.models import Group, Permission
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
@@ -17,9 +17,10 @@ from django.utils.translation import gettext_lazy as lazy
 from django.utils.translation import ngettext
 
 from brokers.admin import ReadOnlyAdmin, RecordOwnerAdmin
+from brokers.framework.permissions.authorization import MANAGE
 from mqconsole.accounts import user_management
 from mqconsole.accounts.models import ApiToken, User
-from mqconsole.accounts.roles import BUILTIN_ROLES
+from mqconsole.accounts.roles import BUILTIN_ROLES, permissions_named
 from mqconsole.accounts.views.roles import limit_role
 
 _SUPERUSER_ONLY_FIELDS = ("is_superuser", "user_permissions")
@@ -60,8 +61,18 @@ class ChangeUserForm(VHostLimitForm, user_management.LockoutGuardForm, UserChang
     pass
 
 
+class EditorFormAdmin(admin.ModelAdmin):
+    """Gives its forms the current user as ``editor``."""
+
+    def get_form(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+        form = super().get_form(request, *args, **kwargs)
+        # Django creates this class for each request.
+        form.editor = request.user  # type: ignore[attr-defined]
+        return form
+
+
 @admin.register(User)
-class ConsoleUserAdmin(RecordOwnerAdmin, UserAdmin):
+class ConsoleUserAdmin(EditorFormAdmin, RecordOwnerAdmin, UserAdmin):
     """Users, their roles, and whether they may sign in."""
 
     form = ChangeUserForm
@@ -93,12 +104,6 @@ class ConsoleUserAdmin(RecordOwnerAdmin, UserAdmin):
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[User]:
         return super().get_queryset(request).prefetch_related("groups")
-
-    def get_form(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-        form = super().get_form(request, *args, **kwargs)
-        # Django creates this class for each request.
-        form.editor = request.user  # type: ignore[attr-defined]
-        return form
 
     def save_related(self, request: HttpRequest, form: Any, formsets: Any, change: bool) -> None:
         if role_forms := form.cleaned_data.get("role_forms"):
@@ -216,8 +221,21 @@ if admin.site.is_registered(Group):
     admin.site.unregister(Group)
 
 
+class ChangeRoleForm(forms.ModelForm):
+    editor: Any
+
+    def clean_permissions(self) -> QuerySet[Permission]:
+        permissions: QuerySet[Permission] = self.cleaned_data["permissions"]
+        has_manage_permission = permissions_named([MANAGE]).filter(pk__in=permissions).exists()
+        role = Group.objects.filter(pk=self.instance.pk)
+        if not has_manage_permission and user_management.manages_users_only_through(self.editor, role):
+            raise forms.ValidationError(user_management.SELF_DEMOTION_MESSAGE)
+        return permissions
+
+
 @admin.register(Group)
-class RoleAdmin(admin.ModelAdmin):
+class RoleAdmin(EditorFormAdmin):
+    form = ChangeRoleForm
     list_display = ("name", "vhosts", "user_count")
     search_fields = ("name",)
     filter_horizontal = ("permissions",)
@@ -236,6 +254,7 @@ class RoleAdmin(admin.ModelAdmin):
             super().has_delete_permission(request, obj)
             and not self._is_builtin(obj)
             and self._is_grantable(request, obj)
+            and not self._can_deletion_lock_out(request, obj)
         )
 
     def get_readonly_fields(self, request: HttpRequest, obj: Group | None = None) -> tuple[str, ...]:
@@ -245,6 +264,16 @@ class RoleAdmin(admin.ModelAdmin):
     @staticmethod
     def _is_builtin(role: Group | None) -> bool:
         return role is not None and role.name in BUILTIN_ROLES
+
+    @staticmethod
+    def _can_deletion_lock_out(request: HttpRequest, role: Group | None) -> bool:
+        # Django asks for one role at a time, but one action can delete all custom roles.
+        custom_roles = Group.objects.exclude(name__in=BUILTIN_ROLES)
+        return (
+            role is not None
+            and permissions_named([MANAGE]).filter(group=role, group__user=request.user).exists()
+            and user_management.manages_users_only_through(request.user, custom_roles)
+        )
 
     @staticmethod
     def _is_grantable(request: HttpRequest, role: Group | None) -> bool:

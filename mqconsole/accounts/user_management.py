@@ -45,9 +45,20 @@ class LockoutGuardForm(forms.ModelForm):
         if data.get("is_superuser", self.instance.is_superuser):
             return True
         direct_permissions = data.get("user_permissions", self.instance.user_permissions.all())
-        # A role that is limited to some queues does not grant this permission.
-        is_granted = Q(pk__in=direct_permissions) | Q(group__in=data["groups"].filter(limit=None))
-        return permissions_named([MANAGE]).filter(is_granted).exists()
+        return _grants_manage_permission(direct_permissions, data["groups"])
+
+
+def _grants_manage_permission(direct_permissions: QuerySet[Permission], roles: QuerySet[Group]) -> bool:
+    # A role that is limited to some queues does not grant this permission.
+    is_granted = Q(pk__in=direct_permissions) | Q(group__in=roles.filter(limit=None))
+    return permissions_named([MANAGE]).filter(is_granted).exists()
+
+
+def manages_users_only_through(editor: Any, roles: QuerySet[Group]) -> bool:
+    """Return whether ``editor`` would lose access to user management without ``roles``."""
+    if editor.is_superuser:
+        return False
+    return not _grants_manage_permission(editor.user_permissions.all(), editor.groups.exclude(pk__in=roles))
 
 
 class PasswordLinkTokenGenerator(PasswordResetTokenGenerator):

@@ -73,7 +73,11 @@ class RoleForm(forms.Form):
         self._role = role
 
     def clean(self) -> None:
-        """Reject a role that would grant permissions that its editor does not have."""
+        """Reject a role that would grant permissions that its editor does not have, or lock its editor out."""
+        if self._role is not None and self._role.name != ADMIN and self._has_scope_limit():
+            role = Group.objects.filter(pk=self._role.pk)
+            if user_management.manages_users_only_through(self._editor, role):
+                raise forms.ValidationError(user_management.SELF_DEMOTION_MESSAGE)
         is_limited = self.cleaned_data.get("queues") not in ("", EVERYTHING)
         if is_limited and UNMASK in self.cleaned_data.get("permissions", ()):
             raise forms.ValidationError(
@@ -86,6 +90,12 @@ class RoleForm(forms.Form):
             raise forms.ValidationError(
                 _("You can give a role only permissions that you have for all queues.")
             )
+
+    def _patterns(self) -> dict[str, str]:
+        return {name: self.cleaned_data.get(name) or EVERYTHING for name in SCOPE_FIELDS}
+
+    def _has_scope_limit(self) -> bool:
+        return set(self._patterns().values()) != {EVERYTHING}
 
     def clean_name(self) -> str:
         """Require a unique name. A built-in role keeps its name."""
@@ -109,12 +119,11 @@ class RoleForm(forms.Form):
             role.permissions.add(*permissions_named())
             role.permissions.remove(*permissions_named(set(PERMISSION_LABELS) - set(data["permissions"])))
             role.permissions.add(*permissions_named(data["permissions"]))
-        patterns = {name: data[name].strip() or EVERYTHING for name in SCOPE_FIELDS}
-        if set(patterns.values()) == {EVERYTHING} or role.name == ADMIN:
+        if self._has_scope_limit() and role.name != ADMIN:
+            RoleLimit.objects.update_or_create(role=role, defaults=self._patterns())
+        else:
             for limit in RoleLimit.objects.filter(role=role):
                 limit.delete()
-        else:
-            RoleLimit.objects.update_or_create(role=role, defaults=patterns)
         return role
 
 

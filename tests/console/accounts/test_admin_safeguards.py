@@ -96,6 +96,52 @@ def test_users_cannot_remove_their_own_permission_to_manage_users(
     assert user.groups.count() == 2
 
 
+def assign_custom_admin_roles(*names: str) -> list[Group]:
+    """Replace the user's permissions with custom roles that can also edit roles in the Django admin."""
+    User.objects.update(is_superuser=False)
+    roles = [Group.objects.create(name=name) for name in names]
+    for role in roles:
+        role.permissions.set(Group.objects.get(name="admin").permissions.all())
+        role.permissions.add(*permissions_named(["auth.change_group", "auth.delete_group"]))
+    User.objects.get().groups.set(roles)
+    return roles
+
+
+@pytest.mark.parametrize("has_other_role", [False, True])
+@pytest.mark.parametrize("page", ["/admin/auth/group/{}/change/", "/clusters/local/settings/roles/of/{}/"])
+def test_users_cannot_edit_away_their_last_role_that_manages_users(
+    admin: Client, page: str, has_other_role: bool
+) -> None:
+    [role] = assign_custom_admin_roles("managers")
+    if has_other_role:
+        User.objects.get().groups.add(Group.objects.get(name="admin"))
+    # The Django admin removes the role's permissions, and the console limits its scope.
+    response = admin.post(page.format(role.pk), {"name": role.name, "vhosts": "shop"})
+    if has_other_role:
+        assert response.status_code == 302
+    else:
+        assert "You cannot remove your own permission" in response.text
+    assert User.objects.get().has_perm(MANAGE)
+
+
+def test_users_can_rename_their_last_role_that_manages_users(admin: Client) -> None:
+    [role] = assign_custom_admin_roles("managers")
+    form = {"name": "owners", "permissions": list(role.permissions.values_list("pk", flat=True))}
+    assert admin.post(f"/admin/auth/group/{role.pk}/change/", form).status_code == 302
+    assert admin.post(f"/clusters/local/settings/roles/of/{role.pk}/", {"name": "leads"}).status_code == 302
+
+
+def test_users_cannot_delete_all_their_roles_that_manage_users(admin: Client) -> None:
+    roles = assign_custom_admin_roles("managers", "owners")
+    unused_role = Group.objects.create(name="unused")
+    assert admin.post(f"/admin/auth/group/{unused_role.pk}/delete/", CONFIRMATION).status_code == 302
+    deletion = {"_selected_action": [role.pk for role in roles], "action": "delete_selected", **CONFIRMATION}
+    assert admin.post("/admin/auth/group/", deletion).status_code == 403
+    User.objects.get().groups.add(Group.objects.get(name="admin"))
+    assert admin.post("/admin/auth/group/", deletion).status_code == 302
+    assert [role.name for role in User.objects.get().groups.all()] == ["admin"]
+
+
 @pytest.mark.parametrize("name", BUILTIN_ROLES)
 def test_a_built_in_role_cannot_be_renamed_or_deleted(admin: Client, name: str) -> None:
     role = Group.objects.get(name=name)
