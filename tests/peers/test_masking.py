@@ -6,7 +6,8 @@ import base64
 import gzip
 import json
 import re
-from collections.abc import Collection, Iterator
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -22,7 +23,7 @@ from django.test import Client
 from django.utils import timezone
 
 from brokers.adapters.exported_messages import encode_exported
-from brokers.adapters.interfaces.browser import MessageSelection
+from brokers.adapters.interfaces.browser import MessageSelection, ScanPage
 from brokers.adapters.interfaces.messages import body_of
 from brokers.adapters.interfaces.tails import TailSource
 from brokers.framework.live.page import Renderer
@@ -174,24 +175,32 @@ def test_no_response_contains_a_canary(trial: Trial, masked: Cluster) -> None:
     assert {name for name, text in responses("operator", messages) if CANARY.search(text)} == set()
 
 
+def join_pages(pages: Sequence[ScanPage]) -> ScanPage:
+    """Return a whole scan as one page. A page ends when its time is up, so two scans can differ in their pages."""
+    return replace(
+        pages[-1],
+        messages=[row for page in pages for row in page.messages],
+        searched=sum(page.searched for page in pages),
+        search_gaps=sum((Counter(page.search_gaps) for page in pages), Counter[str]()),
+        gaps=[gap for page in pages for gap in page.gaps],
+    )
+
+
 def test_a_right_guess_has_the_same_result_as_a_wrong_one(trial: Trial, masked: Cluster) -> None:
     adapter = masked.adapter()
+
+    def scans(search: str) -> Iterator[ScanPage]:
+        for history, newest_first in ((False, False), (True, False), (True, True)):
+            selection = MessageSelection(history=history, search=search)
+            pages = adapter.browser().pages(
+                trial.queue, selection, count=5, max_bytes=0, newest_first=newest_first
+            )
+            yield join_pages(list(pages))
 
     def results(search: str) -> list[Any]:
         params = {"vhost": "/", "name": "content", "search": search, "queue": "target"}
         return [
-            *(
-                list(
-                    adapter.browser().pages(
-                        trial.queue,
-                        MessageSelection(history=history, search=search),
-                        count=5,
-                        max_bytes=0,
-                        newest_first=newest_first,
-                    )
-                )
-                for history, newest_first in ((False, False), (True, False), (True, True))
-            ),
+            *scans(search),
             adapter.browser().count(trial.queue, MessageSelection(search=search)),
             *(
                 OPERATION_TYPES[kind].plan(masked, adapter, params).refusal
@@ -202,9 +211,7 @@ def test_a_right_guess_has_the_same_result_as_a_wrong_one(trial: Trial, masked: 
     wrong = results("ssn=wrong")
     for guess in ("canary", "ssn=c*", f"card={CARD[:4]}*", "x-secret=c*"):
         assert results(guess) == wrong, guess
-    assert [sum(len(page.messages) for page in pages) for pages in results("order=815 task=pay")[:3]] == [
-        MATCH_COUNT
-    ] * 3
+    assert [len(scan.messages) for scan in scans("order=815 task=pay")] == [MATCH_COUNT] * 3
     for params in ({"key": "pay.#"}, {"headers": {"x-secret": "canary"}}):
         assert "unmask_messages" in refusal_of(
             OPERATION_TYPES["replay"].plan(masked, adapter, QUEUE | params)
