@@ -136,8 +136,16 @@ class Site:
             assert not status or (may_fail and until_output in output), output
             return until_output in output if until_output else status == 0
 
+        def has_progressed(size: int) -> bool:
+            return self._log.stat().st_size > size or has_arrived()
+
         try:
-            until(has_arrived, f"adopt {options} reaches {until_output or 'its end'}")
+            # The command waits for TTLs and idle periods in turn, so the timeout applies to each of its steps.
+            while not has_arrived():
+                until(
+                    partial(has_progressed, self._log.stat().st_size),
+                    f"adopt {options} makes progress toward {until_output or 'its end'}",
+                )
         finally:
             print(self._log.read_bytes()[start:].decode())
         return process
