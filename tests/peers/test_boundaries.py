@@ -11,9 +11,10 @@ from tests.bench.rabbitmq import REFERENCE, RabbitCluster
 from tests.cluster.harness import free_port
 from tests.cluster.test_tls import Authority
 from tests.peers.boundaries.clients import Ports
-from tests.peers.boundaries.probes import CONSUMER_TIMEOUT_MS
+from tests.peers.boundaries.probes import CONSUMER_TIMEOUT_MS, silent_login
 from tests.peers.boundaries.table import LIMITS, TIMEOUTS, Limit, Timeout, find_mismatches
 from tests.peers.clients import require_rabbitmq
+from tests.timeouts import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +36,10 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
         f"consumer_timeout = {CONSUMER_TIMEOUT_MS}",
     )
     with RabbitCluster(folder / "rabbit", plugins=("mqtt", "stomp", "web_mqtt"), settings=settings) as rabbit:
-        yield Ports(rabbit.ports[0], amqp_tls, rabbit.mqtt_ports[0], stomp, web_mqtt)
+        node_ports = Ports(rabbit.ports[0], amqp_tls, rabbit.mqtt_ports[0], stomp, web_mqtt)
+        # On a busy machine, loading the code for TLS takes longer than the table's STARTUP_ALLOWANCE_S.
+        silent_login("amqp_tls", node_ports, WAIT_TIMEOUT_S)
+        yield node_ports
 
 
 # The timeouts run alone, because load would shift a probe against the phase of RabbitMQ's checks.
