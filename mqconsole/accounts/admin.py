@@ -271,7 +271,7 @@ class RoleAdmin(EditorFormAdmin):
         custom_roles = Group.objects.exclude(name__in=BUILTIN_ROLES)
         return (
             role is not None
-            and permissions_named([MANAGE]).filter(group=role, group__user=request.user).exists()
+            and permissions_named([MANAGE]).filter(group=role, group__user=request.user.pk).exists()
             and user_management.manages_users_only_through(request.user, custom_roles)
         )
 
