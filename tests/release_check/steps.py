@@ -21,6 +21,7 @@ WAITING_PATHS: Final = ("tests/applications",)
 WHOLE_MACHINE_PATHS: Final = (
     "tests/client_suites/test_java_client.py",
     "tests/isolation",
+    "tests/peers/test_task_accounting.py",
     "tests/cluster/standby/test_deployed.py",
     "tests/containers/test_compose_upgrade.py",
     "tests/containers/test_kubernetes.py",
@@ -95,7 +96,7 @@ def list_stages(cores: int) -> list[Stage]:
     whole_machine = Step(
         "whole-machine",
         _run_tests(*WHOLE_MACHINE_PATHS),
-        "The Java client, hostile clients, two sites, and Kubernetes",
+        "The Java client, hostile clients, 10,000 Celery tasks, two sites, and Kubernetes",
     )
     # Most tests are in ``processes``, so most failures show early.
     return [Stage((lint, image, processes)), Stage((applications, whole_machine), background)]
