@@ -74,7 +74,7 @@ class RoleForm(forms.Form):
 
     def clean(self) -> None:
         """Reject a role that would grant permissions that its editor does not have, or lock its editor out."""
-        if self._role is not None and self._role.name != ADMIN and self._has_scope_limit():
+        if self._role is not None and self._has_scope_limit():
             role = Group.objects.filter(pk=self._role.pk)
             if user_management.manages_users_only_through(self._editor, role):
                 raise forms.ValidationError(user_management.SELF_DEMOTION_MESSAGE)
@@ -95,7 +95,7 @@ class RoleForm(forms.Form):
         return {name: self.cleaned_data.get(name) or EVERYTHING for name in SCOPE_FIELDS}
 
     def _has_scope_limit(self) -> bool:
-        return set(self._patterns().values()) != {EVERYTHING}
+        return self.cleaned_data.get("name") != ADMIN and set(self._patterns().values()) != {EVERYTHING}
 
     def clean_name(self) -> str:
         """Require a unique name. A built-in role keeps its name."""
@@ -119,7 +119,7 @@ class RoleForm(forms.Form):
             role.permissions.add(*permissions_named())
             role.permissions.remove(*permissions_named(set(PERMISSION_LABELS) - set(data["permissions"])))
             role.permissions.add(*permissions_named(data["permissions"]))
-        if self._has_scope_limit() and role.name != ADMIN:
+        if self._has_scope_limit():
             RoleLimit.objects.update_or_create(role=role, defaults=self._patterns())
         else:
             for limit in RoleLimit.objects.filter(role=role):
